@@ -56,7 +56,7 @@ class Problem:
 def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list[Problem]:
     """Inspect all nodes at once, without changing them. `failover_only` selects the problems that stop a failover."""
     is_managed = bool(managers.find_manager(nodes))
-    others = {} if failover_only else _list_other_containers(nodes)
+    others = {} if failover_only else get_control(nodes[0]).list_other_containers(nodes)
 
     def inspect(node: Node) -> list[Problem]:
         control, found = get_control(node), list[Problem]()
@@ -88,12 +88,6 @@ def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list
         problems.append(Problem(nodes[0].name, "it has no replica", remedy, stops_failover=True))
     primaries = [node for node in nodes if roles[node] == "primary"]
     return [*map(_describe_second_primary, primaries if len(primaries) > 1 else ()), *problems]
-
-
-def _list_other_containers(nodes: Sequence[Node]) -> dict[str, Container]:
-    """Return the stack's containers that are not among `nodes`, including services that have run once and exited."""
-    control, names = get_control(nodes[0]), {node.name for node in nodes}
-    return {name: each for name, each in control._engine.containers(control.cluster).items() if name not in names}
 
 
 def _find_low_file_limit(name: str, container: Container) -> Problem | None:
@@ -176,7 +170,7 @@ def warn_about_restarts(new: Node, nodes: Sequence[Node]) -> None:
     """Warn if the entrypoint of the promoted node `new`, or another service, may harm its data at the next start."""
     if hazard := get_control(new).find_start_hazard():
         log_notice("do not restart %s while it is the primary: %s", new.name, hazard)
-    for problem in _find_job_problems(get_control(new), _list_other_containers(nodes)):
+    for problem in _find_job_problems(get_control(new), get_control(new).list_other_containers(nodes)):
         log_notice("%s", problem)
 
 

@@ -73,11 +73,9 @@ class ComposeCluster(Cluster):
     @property
     def containers(self) -> dict[str, ServiceContainer]:
         """The project's containers that are not nodes, running or not, by service name."""
-        node_names = {node.name for node in self.nodes}
         return _Containers(
             (name, self._containers.setdefault(name, ServiceContainer(self._engine, self.name, name, self.nodes[0])))
-            for name in self._engine.containers(self.name)
-            if name not in node_names
+            for name in self._compose_nodes[0].control.list_other_containers(self.nodes)
         )
 
     def __repr__(self) -> str:

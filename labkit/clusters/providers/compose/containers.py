@@ -151,6 +151,11 @@ class ServerControl(ServiceControl):
         self.last_addresses = list_ip_addresses(owner) or self.last_addresses
         return self._engine.reach_port(owner, self.server.port)
 
+    def list_other_containers(self, nodes: Collection[Node]) -> dict[str, engine.Container]:
+        """Return the project's containers that are not among `nodes`, including jobs that have exited."""
+        names = {node.name for node in nodes}
+        return {name: each for name, each in self._engine.containers(self.cluster).items() if name not in names}
+
     def advise_on_access(self) -> str:
         """Return the remedy for a running server that labkit cannot connect to."""
         if self._engine.network_container:
