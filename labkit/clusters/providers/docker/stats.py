@@ -52,12 +52,13 @@ def parse_usage(
     # Podman fills throttling_data with constant zeros. Only Podman has the field `cpu`.
     reports_throttling = "throttled_time" in throttling and ("cpu" not in cpu or throttling.get("periods"))
     networks = (reading.get("networks") or {}).values()
+    disks = _select_disks(reading, is_local=is_local, volumes=volumes)
     return ResourceUsage(
         cpu_s=cpu["cpu_usage"]["total_usage"] / 1e9,
         memory_bytes=(memory_stats.get("usage") or None) if anonymous_bytes is None else anonymous_bytes,
         cached_bytes=_sum_counters(memory, f"{total}inactive_file", f"{total}active_file"),
-        read_bytes=sum_block_io_bytes(reading, "read", is_local=is_local, volumes=volumes),
-        written_bytes=sum_block_io_bytes(reading, "write", is_local=is_local, volumes=volumes),
+        read_bytes=sum_block_io_bytes(reading, "read", disks),
+        written_bytes=sum_block_io_bytes(reading, "write", disks),
         # A partitioned container has no network interface, and so no traffic counters.
         received_bytes=sum(network["rx_bytes"] for network in networks) if networks else None,
         sent_bytes=sum(network["tx_bytes"] for network in networks) if networks else None,
@@ -80,10 +81,19 @@ def explain_unmeasured_metrics(reading: StatsReading) -> dict[str, str]:
     return {field: reason for field, reason in reasons.items() if getattr(usage, field) is None}
 
 
-def sum_block_io_bytes(
-    reading: StatsReading, operation: str, *, is_local: bool = False, volumes: set[tuple[int, int]] | None = None
-) -> int | None:
-    """Return the bytes read from or written to all disks; None if the kernel does not count them.
+def sum_block_io_bytes(reading: StatsReading, operation: str, disks: Collection[Counter[str]] = ()) -> int | None:
+    """Return the bytes read from or written to `disks` (default: all); None if the kernel does not count them."""
+    if disks := disks or _select_disks(reading):
+        return sum(disk[operation] for disk in disks)
+    # On cgroup v2, io.stat is empty until the first I/O.
+    is_cgroup_v2 = "anon" in (reading.get("memory_stats", {}).get("stats") or {})
+    return 0 if is_cgroup_v2 and "blkio_stats" in reading else None
+
+
+def _select_disks(
+    reading: StatsReading, *, is_local: bool = False, volumes: set[tuple[int, int]] | None = None
+) -> list[Counter[str]]:
+    """Return the bytes of each disk, by operation.
 
     The kernel counts the I/O of a volume, such as one of LVM, again for each device below it. Skip such volumes.
     `volumes` remembers them between readings, so that the sum does not double when queued I/O makes counters differ.
@@ -91,14 +101,11 @@ def sum_block_io_bytes(
     devices: dict[tuple[int, int], Counter[str]] = defaultdict(Counter)
     for entry in reading.get("blkio_stats", {}).get("io_service_bytes_recursive") or []:
         devices[entry["major"], entry["minor"]][entry["op"].lower()] += int(entry["value"])
-    if not devices:  # On cgroup v2, io.stat is empty until the first I/O.
-        is_cgroup_v2 = "anon" in (reading.get("memory_stats", {}).get("stats") or {})
-        return 0 if is_cgroup_v2 and "blkio_stats" in reading else None
     disks = _find_disks(devices) if is_local and _SYSFS_DEVICES.is_dir() else _infer_disks(devices)
     if volumes is not None:
         disks = set(disks) - volumes or devices.keys() - volumes or set(devices)
         volumes.update([device for device in devices.keys() - disks if devices[device].total()])
-    return sum(devices[disk][operation] for disk in disks)
+    return [devices[disk] for disk in disks]
 
 
 def _find_disks(devices: Collection[tuple[int, int]]) -> Iterator[tuple[int, int]]:
