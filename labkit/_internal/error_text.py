@@ -44,12 +44,14 @@ def format_remedy_for_shell(remedy: Remedy) -> str:
     return _format_remedy(remedy, python=False)
 
 
-def format_error(error: ErrorFields, format_remedy: RemedyFormatter = format_remedy_for_python) -> str:
+def format_error(
+    error: ErrorFields, format_remedy: RemedyFormatter = format_remedy_for_python, *, with_log: bool = True
+) -> str:
     """Format an error: its reason, its remedies, and the last lines of the server's log."""
     text = f"{error.node}: {error.reason}" if error.node else error.reason
     if error.remedies:
         text = f"{text}; {format_remedies(error.remedies, format_remedy)}"
-    if not error.log_tail:
+    if not (with_log and error.log_tail):
         return escape_control_characters(text)
     indented = "\n".join(f"    {line}" for line in error.log_tail.rstrip().splitlines())
     return escape_control_characters(f"{text}\n  last lines of the log of {error.node or 'the server'}:\n{indented}")

@@ -165,8 +165,7 @@ def _read_history(connection: sql.Connection) -> timeline_history.TimelineHistor
         return timeline_history.read_server_history(connection)
     if sql.read_role(connection) == "replica":
         return None
-    (segment,) = sql.fetch_row(connection, "SELECT pg_walfile_name(pg_current_wal_lsn())")
-    return timeline_history.TimelineHistory(int(segment[:8], 16), {})
+    return timeline_history.TimelineHistory(sql.read_primary_timeline(connection), {})
 
 
 def _read_audited_role(

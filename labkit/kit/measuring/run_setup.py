@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from labkit._internal import interrupts, paths, running_demos
+from labkit._internal import error_text, interrupts, paths, running_demos
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
@@ -92,7 +92,7 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
             interrupted = isinstance(error, KeyboardInterrupt)
             reason = interrupts.describe_interrupt(error) if interrupted else f"{type(error).__name__}: {error}"
             if isinstance(error, LabkitError) and error.node:  # The quoted log may hold the secrets of any load.
-                reason = reason.partition("\n  last lines of the log of ")[0]
+                reason = f"{type(error).__name__}: {error_text.format_error(error, with_log=False)}"
             run.set_status("failed", reason)
             notebook_runs.add_finished_run(run)
             kept_note = f"What was measured is kept in {run.path} (status: failed)."
