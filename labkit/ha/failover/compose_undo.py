@@ -96,8 +96,7 @@ class FailoverUndo:
             names_kept_node = kept_hosts and kept_hosts & entrypoints.list_mentioned_hosts(control.container())
             if names_kept_node and (hazard := control.find_start_hazard()):
                 problems.append(f"{control.name} may copy an earlier primary: {hazard}; {hazard.describe_edit()}")
-        hazard = old.find_start_hazard() if query_role_or_none(self._old) != "primary" else None
-        if hazard and old.may_harm_primary(hazard):
+        if query_role_or_none(self._old) != "primary" and (hazard := old.find_hazard_to_primary()):
             problems.append(f"{old.name}: {hazard}; {hazard.describe_edit()}")
         for control in map(get_control, (self._old, *self._pending)):
             problems += map(str, checks.find_storage_problems(control))

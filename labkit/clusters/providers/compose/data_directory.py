@@ -62,6 +62,11 @@ class ServerControlWithFiles(ServerControl):
     def find_start_hazard(self) -> entrypoints.StartHazard | None:
         return entrypoints.find_hazard(self.container(), self.data_directory_path)
 
+    def find_hazard_to_primary(self) -> entrypoints.StartHazard | None:
+        """Return what a start may do to this server as a primary."""
+        hazard = self.find_start_hazard()
+        return hazard if hazard and self.may_harm_primary(hazard) else None
+
     def may_harm_primary(self, hazard: entrypoints.StartHazard) -> bool:
         """Return whether a start hazard applies to this server as a primary.
 
