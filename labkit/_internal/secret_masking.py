@@ -34,11 +34,13 @@ _LABELLED_TOKEN = re.compile(
     rf"|<\w{{0,40}}{_SECRET_WORD}>|cookie:\s*[\w.-]+=)[^\s\"'&;<]+"
 )
 _STEP_WORD = re.compile(
-    r"(?i)\d{,2}(?:st|nd|rd|th|fa)?|(?:step|stage|phase|part|page|case|try|attempt|run|round|v|oauth|[hr]s|шаг|этап"
+    r"(?i)\d{,2}(?:st|nd|rd|th|fa)?|(?:http)?[2-5]0\d|\d+(?:users|vus|[rqt]ps|m?s|min)"
+    r"|(?:step|stage|phase|part|page|case|try|attempt|run|round|v|oauth|[hr]s|шаг|этап"
     r"|(?:in)?valid|expired|missing|empty|none|wrong|correct|bad|good|ok|true|false|yes|no|on|off|new|old|cold|warm"
-    r"|first|second|short|long|weak|strong|access|refresh|reset|jwt)\d{,3}"
+    r"|first|second|short|long|weak|strong|access|refresh|reset|jwt)(?:\d{1,3}[a-c]?)?"
 )
 _LABEL_WORD = re.compile(r"\d{,3}|(?:[^\W\d]?[a-zа-яё]{,14}(?:[A-Z][a-z]{1,12}+){,4}|[A-Z]{,7})0?\d?")
+_NUMBERED_WORD = re.compile(r"\d{,5}|\d{,4}[a-z]{,5}|[^\W\d][^\W\dA-Z]{,14}\d\d?[a-z]?|[A-Z]{,5}\d{,3}[A-Z]?")
 _ACTION = re.compile(
     r"(?i)(?<![a-z])(?:get|post|put|delete|fetch|request|create|issue|refresh|renew|revoke|reset|forgot|recover|restore"
     r"|change|update|check|verify|validate|confirm)[ _/-]*(?:\w+[ /-])*\w+:\s+$|(?:by|com)pass\W+$"
@@ -104,11 +106,19 @@ def mask_tokens(text: str, is_label: bool = False) -> str:
 
 
 def _describes_step(before: str, value: str) -> bool:
-    """Return whether a value in a label is a step's name. Other words count only in a path or after an action."""
-    allows_words = re.match(r"/|https?://|\$?\{", value) or _ACTION.search(before)
+    """Return whether a value in a label is a step's name.
+
+    A token is random, so readable words after "token:" or in a path are a name. A password can be any word, so
+    other values are kept only if they are known words, or follow a known action.
+    """
+    patterns = [_STEP_WORD]
+    if re.match(r"/|https?://|\$?\{", value) or re.search(r"(?i)(?<!-)(?:token|jwt):\s+$", before):
+        patterns += [_LABEL_WORD, _NUMBERED_WORD]
+    elif _ACTION.search(before):
+        patterns.append(_LABEL_WORD)
     words = re.split(r"\$?\{|[-_/.,:=#()\[\]} ]", re.sub(r"^https?://[^/]*", "", value))
     is_number = re.fullmatch(r"[\d\W]{7,}", value)
-    return not is_number and all(_STEP_WORD.fullmatch(w) or (allows_words and _LABEL_WORD.fullmatch(w)) for w in words)
+    return not is_number and all(any(pattern.fullmatch(word) for pattern in patterns) for word in words)
 
 
 def mask_request_path(path: str, secrets: Iterable[str]) -> str:

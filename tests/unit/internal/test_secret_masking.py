@@ -59,8 +59,11 @@ def test_plain_labels_keep_their_names_and_secrets_in_labels_are_masked(tmp_path
     plain = ["Get token: /api/v1/login", "Reset password: step1", "Reset password: step2", "01_Change password: form2"]
     plain += ["Token: http://localhost:8080/oauth2/token", "Bearer OAuth2", "Refresh token: 401", "pass=1", "pass=2"]
     plain += ["login token=expired", "login token=${token}", "Get token: client_credentials_grant", "password: шаг1"]
+    plain += ["Obtain token: user15", "Получить token: сервер1", "JWT: ES256", "Get token: /realms/k8s/12345/token"]
+    plain += ["Wrong password: 401", "First pass: 100users", "Change password: step2a"]
     secret = {"password: ": "hunter2", "Reset password: ": "qwerty123", "token=": "admin", "pass=": "1234567"}
     secret |= {"Get token: ": "/9j4AAQSkZJRg", "Bearer ": "9f86d081-884c", "pwd=": "12.05.90"}
+    secret |= {"Token: ": "plum42kettle", "X-Auth-Token: ": "dev1", "Change password: ": "qwerty12", "jwt: ": "abc123"}
     labels = [*plain, *map("".join, secret.items())]
     columns = log_parsing.ArrowColumnBuilder(tmp_path, ["label"])
     for line, label in enumerate(labels):
