@@ -5,18 +5,22 @@ It relies only on ASCII, because a Windows console garbles the micro sign and th
 
 from __future__ import annotations
 
+import logging
 import re
+
+log = logging.getLogger(__name__)
 
 _Metrics = dict[str, dict[str, float]]
 
 _MARKUP = re.compile(r"[\x1b←␛]?\[[\d;]+[mK]|\x1b\[[0-?]*[@-~]|[`*\\]|<br ?/?>")  # of a terminal, or of Markdown
 _HEADING = re.compile(r"TOTAL RESULTS|(?P<breakdown>[^\0->@-~] ?(?:SCENARIO|GROUP): )")
-_METRIC = re.compile(r"(?:\b(?P<name>\w++)|\{ ?(?P<tags>.{1,300}?) ?\})[.…]++: ?(?P<values>.*)")
+_METRIC = re.compile(r"(?:\b(?P<name>\w++)|^[^{]*+\{ ?(?P<tags>.{1,300}?) ?\})[.…]++: ?(?P<values>.*)")
 _STATISTIC = r"(avg|min|med|max|p\([\d.]+\))="
 _NUMBER = r"(\d+(?:\.\d+)?)"
 _DURATION = re.compile(rf"{_STATISTIC}(?:(\d+)h)?(?:(\d+)m)?{_NUMBER}([mnu]?|[?\x80-\uffff]+)s")
 _UNIT_MS = {"": 1e3, "m": 1.0, "n": 1e-6}  # any other prefix means microseconds
 _USED = ("checks", "http_req_duration", "http_req_failed", "http_reqs", "iteration_duration", "iterations")
+_ROUNDING_WARNING = "k6 rounded the times in line %d to 10 ms, and any 0.00s is omitted: use --summary-time-unit ms"
 
 
 def parse_printed_summaries(text: str) -> list[_Metrics]:
@@ -42,6 +46,8 @@ def parse_printed_summaries(text: str) -> list[_Metrics]:
         values = _parse_values(name, " ".join([match["values"], *wrapped]))
         if values is None and not in_breakdown:
             raise ValueError(f"{name} in line {number} is truncated or edited: {match['values']!r:.120}")
+        if match["name"] == "http_req_duration" and not in_breakdown and re.search(r"=0\.\d\ds", line):
+            log.warning(_ROUNDING_WARNING, number)
         metrics[f"{name}{{{match['tags']}}}" if match["tags"] else name] = values or {}
     for number, metrics in summaries.items():
         if missing := ", ".join(_list_missing_metrics(metrics)):
@@ -60,15 +66,19 @@ def _list_missing_metrics(metrics: _Metrics) -> list[str]:
 
 def _parse_values(name: str, text: str) -> dict[str, float] | None:
     """Parse the text after a metric's name, converting times to milliseconds. Return None if it is malformed."""
+    counts = re.sub(r"(?<=\d),(?=\d{3}\b(?!/))", "", text)  # a report's author may have added thousands separators
     if name in ("http_reqs", "iterations"):
-        counter = re.match(rf"(\d+) {_NUMBER}/s", text)
+        counter = re.match(rf"(\d+) {_NUMBER}/s", counts)
         return {"count": float(counter[1]), "rate": float(counter[2])} if counter else None
     if name in ("checks", "http_req_failed"):
-        if not (rate := re.match(r"(?:[\d.]+|NaN)%\D+(\d+) (out of )?\D*(\d+)", text)):
+        if not (rate := re.match(rf"(?:{_NUMBER}|NaN)%\D+(\d+) (out of )?\D*(\d+)", counts)):
             return None
-        return {"passes": float(rate[1]), "fails": float(rate[3]) - (float(rate[1]) if rate[2] else 0)}
+        percent, passes = float(rate[1] or 0), float(rate[2])
+        total = float(rate[4]) + (0 if rate[3] else passes)
+        matches_percent = abs(100 * passes - percent * total) <= 0.1 * total
+        return {"passes": passes, "fails": total - passes} if matches_percent else None
     values = {}
-    for word in (word for word in text.split() if not word.startswith("count=")):
+    for word in (word for word in text.split() if not word.startswith("count=") and not word.endswith("=0.00s")):
         if not (duration := _DURATION.fullmatch(word)):
             return None
         statistic, hours, minutes, amount, prefix = duration.groups("0")

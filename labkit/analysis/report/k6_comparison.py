@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -63,7 +64,10 @@ def format_k6_comparison_table(results: pd.DataFrame) -> pd.DataFrame:
     formatted = pd.DataFrame(tables.figures(results, *tables.FIGURES))
     arms = [arm_label(arm) if arm else "" for arm in results["arm"]]
     arms = ["(iterations)" if unit == "iterations" else arm for arm, unit in zip(arms, results["counted"], strict=True)]
-    headers = pd.MultiIndex.from_arrays([results["source"], arms])
+    # Name a file once above all its numbered summaries, to keep the table narrow.
+    sources = [re.split(r" (?=#\d+$)", source) for source in results["source"]]
+    arms = [" ".join([*source[1:], arm]).strip() for source, arm in zip(sources, arms, strict=True)]
+    headers = pd.MultiIndex.from_arrays([[source[0] for source in sources], arms])
     return formatted.set_axis(headers).rename_axis([None, None]).transpose()
 
 

@@ -77,16 +77,31 @@ def test_all_layouts_give_the_totals(file, saved):
         (OLD.replace("http_req_failed", "other"), "lacks http_req_failed"),
         (OLD.partition(".5/s")[0], "line 11"),
         (OLD.replace("6.18", "6,18"), "line 7"),
-        (OLD.replace("✓ 8", "✓ 80"), "80 failures"),
+        (OLD.replace("✓ 8", "✓ 80").replace("✗ 32", "✗ 320"), "80 failures"),
+        (OLD.replace("✓ 8", "✓ 1 008"), "line 8"),
         (FULL.removeprefix(COMPACT), "lacks the totals"),
         (OLD + FULL, "2 k6 summaries"),
     ],
-    ids=range(8),
+    ids=range(9),
 )
 def test_damaged_summary_is_refused_with_the_cause(file, text, cause):
     file.write_text(text, "utf-8")
     with pytest.raises(labkit.BadInput, match=cause):
         read_k6_summary(file)
+
+
+def test_times_in_seconds_cause_a_warning_and_are_never_zero(file, caplog):
+    text = """
+        http_req_duration...: avg=0.00s min=0.00s med=0.00s max=0.25s
+        http_req_failed.....: 10.00% ✓ 1,200 ✗ 10,800
+        http_reqs...........: 12,000 100/s"""
+    file.write_text(text + OLD, "utf-8")
+    shown = invoke("import", "k6", str(file))
+    assert "line 2 to 10 ms" in shown.stderr + caplog.text
+    assert shown.stdout.count(file.name) == 1
+    assert shown.stdout.splitlines()[1].split()[:2] == ["#1", "#2"]
+    found = read_k6_summaries(file)[0]
+    assert (found.requests, found.errors, found.mean_ms, found.percentiles_ms) == (12_000, 1200, None, {"100": 250})
 
 
 def test_summary_is_shown_beside_the_users_run_or_a_named_sample(file, tmp_path, monkeypatch, caplog):
