@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, cast
 from weakref import WeakKeyDictionary
@@ -37,7 +37,7 @@ from labkit.analysis.frames.block_timeline import tabulate_operations
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
-from labkit.analysis.plots.overlay import add_literal_legend, extend_view, read_colour, separate_colours
+from labkit.analysis.plots.overlay import add_literal_legend, extend_view, list_twins, read_colour, separate_colours
 from labkit.analysis.plots.style import (
     DASHES,
     FAULT_COLOUR,
@@ -60,6 +60,7 @@ from labkit.results.run_selection import RunReference, open_run
 from labkit.results.store import Run
 
 _DEFAULT = ("throughput", "latency", "cpu", "memory", "disk", "load_average")
+_ERRORS_PER_MINUTE = replace(PLOT_METRICS["errors"], unit="per minute", columns=("errors_per_minute",))
 _MARKERS, _MARKERS_PER_ROW = "osD^v", 15
 _MARK_STYLES: dict[str, dict[str, Any]] = {
     "red": {"color": FAULT_COLOUR, "linestyle": "--", "zorder": 2.6},
@@ -70,6 +71,7 @@ _MAX_LABEL_SHARE = 0.6  # of a plot's height
 _Entries = list[tuple[str, Any]]  # legend labels and their artists
 _DRAWN: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 """The artists of earlier calls -> their text. A line's text names its run, for the legend of a shared Axes."""
+_ASSIGNED_LABELS: WeakKeyDictionary[Any, str] = WeakKeyDictionary()  # to detect that the user has renamed a line
 
 
 def side_by_side(
@@ -93,7 +95,7 @@ def side_by_side(
             or arms gets a column for each.
         metrics: names such as errors, waits, network, lag, lag_time and connections; docs/reports.md lists them all. By
             default throughput, latency, cpu, memory, disk and load_average, and errors if there are any.
-            The name of a query of `sample=` also works.
+            The name of a query of `sample=` also works, as does errors_per_minute, which counts requests by send time.
         ax: the Axes to draw into, for one metric of one run.
         axes: the Axes to draw into, one per metric and column, row by row, as `plt.subplots` returns them.
         workload: show only this workload.
@@ -122,14 +124,17 @@ def side_by_side(
     figure: Figure = grid[0, 0].figure.figure
     if figsize is not None:
         figure.set_size_inches(*figsize)
+    has_frame = mpl.rcParams["legend.frameon"]
     with style_context(grid[0, 0]):
         for name, row in zip(names, grid, strict=True):
-            if name not in PLOT_METRICS:
-                _add_legend(row, columns, _draw_sampled_query(name, columns, row), label, labelspacing=0.2)
-            elif PLOT_METRICS[name].frame == "waits":
-                _add_legend(row, columns, _stack_wait_events(PLOT_METRICS[name], columns, row), label, labelspacing=0.2)
+            metric = PLOT_METRICS.get(name, _ERRORS_PER_MINUTE)
+            if name not in PLOT_METRICS and any(name in query_samples.read_query_samples(c.run) for c in columns):
+                _add_legend(row, columns, _draw_sampled_query(name, columns, row), label, has_frame, labelspacing=0.2)
+            elif metric.frame == "waits":
+                entries = _stack_wait_events(metric, columns, row, label)
+                _add_legend(row, columns, entries, label, has_frame, labelspacing=0.2)
             else:
-                _add_legend(row, columns, _draw_row(PLOT_METRICS[name], columns, row), label)
+                _add_legend(row, columns, _draw_row(metric, columns, row, label), label, has_frame)
             for cell, column in zip(row, columns, strict=True):
                 end_s = column.requests["second"].iloc[-1] + column.requests["second"].iloc[0]
                 # Leave a margin after a kill that ends the load, or the edge would hide its line.
@@ -166,7 +171,7 @@ class _FigureColumn:
 
     def read_rows(self, metric: MetricDefinition) -> pd.DataFrame:
         if metric.frame == "per_second":
-            return self.requests.reindex(columns=["second", *metric.columns])
+            return self.requests.reindex(columns=sorted({"second", "failures_per_minute", *metric.columns}))
         return filter_rows(metric_series.read_rows(self.run, metric, binned=True), **self.selection)
 
     @cached_property
@@ -218,7 +223,7 @@ def _check_arguments(names: Sequence[str], columns: Sequence[_FigureColumn], axe
     known = dict.fromkeys(PLOT_METRICS)
     if not all(name in known for name in names):
         known |= {name: None for column in columns for name in query_samples.read_query_samples(column.run)}
-    for name in (name for name in names if name not in known):
+    for name in (name for name in names if name not in known and name != "errors_per_minute"):
         suggestions = difflib.get_close_matches(str(name).lower(), known, n=1)
         hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"there are: {', '.join(known)}"
         problems.append(f"metrics: {name!r} is not a metric; {hint}")
@@ -259,7 +264,7 @@ def _create_axes_grid(rows: int, columns: Sequence[_FigureColumn], figsize: Figu
         return figure.subplots(rows, len(columns), sharex="col", sharey="row", squeeze=False, height_ratios=heights_in)
 
 
-def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes]) -> _Entries:
+def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes], label: str) -> _Entries:
     entries: _Entries = []
     top, headroom, line_chars = 0.0, 1.1, 40 if len(columns) > 1 else 64
     runs = [column.run for column in columns]
@@ -278,20 +283,13 @@ def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Seque
             if np.isfinite(y).sum() < 3:
                 style.update(marker=style.get("marker", "o"), markevery=1)
             if not np.isnan(y).all():
-                entries.append((node_labels.get(name, name), ax.plot(x, y, label=name, **style)[0]))
+                text = metric.name if list_twins(ax) and not (name or label) else node_labels.get(name, name)
+                entries.append((text, ax.plot(x, y, label=name, **style)[0]))
                 top = max(top, np.nanmax(y))
         if all(np.isnan(line.y).all() for line in lines.values()):
-            _show_reason(ax, wrap_text(_explain_missing_metric(metric, column), line_chars))
+            _show_reason(ax, label, _explain_missing_metric(metric, column), line_chars)
         elif warning := wrap_text(metric_series.warn_about_metric([column.run], metric), line_chars):
-            ax.text(
-                0.02,
-                0.97,
-                warning,
-                va="top",
-                color=theme.fault_colour,
-                size=scale_font(),
-                transform=ax.transAxes,
-            )
+            ax.text(0.02, 0.97, warning, va="top", color=theme.fault_colour, size=scale_font(), transform=ax.transAxes)
             headroom = 1.4  # keep the lines below the warning
     for ax in row:
         extend_view(ax, "y", 0, headroom * top or 1.0)
@@ -299,7 +297,9 @@ def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Seque
     return entries
 
 
-def _stack_wait_events(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes]) -> _Entries:
+def _stack_wait_events(
+    metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes], label: str
+) -> _Entries:
     """Draw the active sessions of all nodes, stacked by wait event. An event has one colour in all columns."""
     profiles = [
         wait_events.build_wait_profiles(c.run).get((c.selection["workload"], c.selection["arm"])) for c in columns
@@ -313,7 +313,7 @@ def _stack_wait_events(metric: MetricDefinition, columns: list[_FigureColumn], r
     top, line_chars = 0.0, 40 if len(columns) > 1 else 64
     for ax, column, profile in zip(row, columns, profiles, strict=True):
         if profile is None:
-            _show_reason(ax, wrap_text(f"not measured: {wait_events.explain_missing_waits(column.run)}", line_chars))
+            _show_reason(ax, label, f"not measured: {wait_events.explain_missing_waits(column.run)}", line_chars)
         else:
             edges, base = [0.0, *(profile.widths_s.index + profile.widths_s / 2)], np.zeros(len(profile.sessions))
             for name, sessions in profile.select_layers(list(tones)).items():
@@ -356,23 +356,14 @@ def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[A
         note = wrap_text(note, 40 if len(columns) > 1 else 64)
         note_lines = max(note_lines, len(note.splitlines()))
         ax.text(
-            0.02,
-            0.97,
-            note,
-            va="top",
-            color=theme.grey,
-            size=scale_font(),
-            transform=ax.transAxes,
-            parse_math=False,
+            0.02, 0.97, note, va="top", color=theme.grey, size=scale_font(), transform=ax.transAxes, parse_math=False
         )
         units = samples.values if samples and samples.labels and len(samples.values) == 1 else []
         if samples or not y_label:
             y_label = "\n".join(wrap_text(text, 18) for text in (name, *units))
     _label_y_axis(row[0], y_label)
     for ax in row:
-        extend_view(
-            ax, "y", 1.1 * bottom, top + (top - bottom) * (0.1 + 0.16 * note_lines) or 1.0
-        )  # with room for the note
+        extend_view(ax, "y", 1.1 * bottom, top + (top - bottom) * (0.1 + 0.16 * note_lines) or 1.0)  # room for the note
         if max(top, -bottom) >= 10_000:
             ax.yaxis.set_major_formatter(EngFormatter(sep=""))
     return entries
@@ -385,9 +376,14 @@ def _label_y_axis(ax: Axes, text: str) -> None:
     ax.set_ylabel(text, parse_math=False)
 
 
-def _add_legend(row: Any, columns: Sequence[_FigureColumn], entries: _Entries, label: str, **options: Any) -> None:
+def _add_legend(
+    row: Any, columns: Sequence[_FigureColumn], entries: _Entries, label: str, has_frame: bool, **options: Any
+) -> None:
     """Distinguish a row's new artists from its earlier ones by colour and label, and list all in one legend."""
     separate_colours(row, [artist for _, artist in entries])
+    for artist in (artist for ax in row for artist in (*ax.lines, *ax.patches)):
+        if artist.get_label() != _ASSIGNED_LABELS.get(artist):
+            _DRAWN.pop(artist, None)  # Treat a renamed line as the user's own.
     earlier = [artist for ax in row for artist in (*ax.lines, *ax.patches) if artist in _DRAWN]
     for name, artist in entries:
         column, suffix = columns[list(row).index(artist.axes)], f": {name}" if name else ""
@@ -400,7 +396,12 @@ def _add_legend(row: Any, columns: Sequence[_FigureColumn], entries: _Entries, l
         for text, artist in entries:
             artist.set_label(text)
         if row[-1].figure.figure.get_layout_engine() is None:  # Nothing would make room for a legend outside the Axes.
-            options |= {"loc": "best", "bbox_to_anchor": None}
+            options |= {"loc": "best", "bbox_to_anchor": None, "frameon": has_frame}
+    _ASSIGNED_LABELS.update({artist: artist.get_label() for _, artist in entries})
+    for twin in list_twins(row[-1]):  # Put each legend inside, next to its y axis. Outside, it would cover the ticks.
+        options.update(loc=f"center {row[-1].yaxis.get_label_position()}", bbox_to_anchor=None, frameon=has_frame)
+        if (legend := twin.get_legend()) and any(text in _DRAWN for text in legend.get_texts()):
+            legend.set(loc=f"center {twin.yaxis.get_label_position()}", bbox_to_anchor=None, frame_on=has_frame)
     entries = [*users, *{(text, read_colour(artist)): (text, artist) for text, artist in entries}.values()]
     if any(text for text, _ in entries):
         texts = add_literal_legend(row[-1], entries, **options).get_texts()
@@ -419,8 +420,9 @@ def _list_users_entries(row: Any) -> _Entries:
     return entries
 
 
-def _show_reason(ax: Axes, reason: str) -> None:
+def _show_reason(ax: Axes, label: str, reason: str, line_chars: int) -> None:
     """Show in an empty plot why it is empty. The reason may quote a server's error."""
+    reason = wrap_text(f"{label}: {reason}" if label else reason, line_chars)
     text = ax.text(
         0.5, 0.5, reason, ha="center", va="center", color=theme.grey, size=scale_font(), transform=ax.transAxes
     )

@@ -34,6 +34,17 @@ def extend_view(ax: Axes, axis: Literal["x", "y"], low: float, high: float) -> N
     ax.autoscale(axis=axis)
 
 
+def read_used_y_limits(ax: Axes) -> tuple[float, ...]:
+    """Return the y limits that a new plot must keep in view; none if nothing is drawn on that axis yet."""
+    return ax.get_ylim() if any(other.has_data() for other in ax.get_shared_y_axes().get_siblings(ax)) else ()
+
+
+def list_twins(ax: Axes) -> list[Any]:
+    """Return the other Axes that `twinx` has put in the same place."""
+    others = [other for other in ax.get_shared_x_axes().get_siblings(ax) if other is not ax]
+    return [other for other in others if other.figure is ax.figure and other.bbox.bounds == ax.bbox.bounds]
+
+
 def read_colour(artist: Any) -> str:
     """Return the colour of a line, or the first fill colour of a patch or collection."""
     colours = to_rgba_array(artist.get_color() if isinstance(artist, Line2D) else artist.get_facecolor())
@@ -42,6 +53,7 @@ def read_colour(artist: Any) -> str:
 
 def separate_colours(row: Sequence[Any], added: Sequence[Any]) -> None:
     """Recolour the `added` artists whose colour is in use in a row of Axes, and reserve their colours."""
+    row = [*row, *(twin for ax in row for twin in list_twins(ax))]
     others = [artist for ax in row for artist in (*ax.lines, *ax.patches, *ax.collections) if artist not in added]
     used = {read_colour(artist) for artist in others if artist.get_gid() != "fault"}
     colours = {artist: read_colour(artist) for artist in added}

@@ -22,7 +22,7 @@ from matplotlib.colors import same_color, to_hex, to_rgb, to_rgba
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
 from matplotlib.rcsetup import cycler
-from matplotlib.ticker import EngFormatter, Formatter, FuncFormatter, LogLocator, NullFormatter
+from matplotlib.ticker import EngFormatter, Formatter, LogLocator, NullFormatter, StrMethodFormatter
 
 from labkit._internal import names, progress
 from labkit._internal.sync_replication_setting import ASYNC, SyncCommitLevel
@@ -297,7 +297,7 @@ def make_message_figure(message: str, figsize: FigureSize = None) -> FigureWithA
     return sheet
 
 
-PLAIN_FORMATTER = FuncFormatter(lambda value, _: f"{value:g}".replace("-", "−"))
+PLAIN_FORMATTER = StrMethodFormatter("{x:g}")
 
 
 def make_count_tick_formatter() -> Formatter:

@@ -12,6 +12,7 @@ from matplotlib.axes import Axes
 from labkit._internal.number_formatting import format_percent_interval, format_percent_one_decimal
 from labkit.analysis.formatting import arm_label, wrap_arm_label
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
+from labkit.analysis.plots.overlay import read_used_y_limits
 from labkit.analysis.plots.style import (
     FigureSize,
     FigureWithAltText,
@@ -37,7 +38,7 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
     whisker.
     """
     arms = sort_arms(frame["arm"])
-    top = 0.0
+    top, used_limits = 0.0, read_used_y_limits(ax)
     for index, arm in enumerate(arms):
         arm_rounds = frame[frame["arm"] == arm]
         limits = intervals.pooled_rate_with_interval(arm_rounds["requests_per_s"], arm_rounds.get("measured_s"))
@@ -51,7 +52,7 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
         ax.annotate(f"{mean:,.0f}", (index, bar_top), (0, 3), textcoords="offset points", ha="center", va="bottom")
         top = max(top, bar_top)
     ax.set_xticks(range(len(arms)), [wrap_arm_label(arm, 12) for arm in arms])
-    ax.set_ylim(0, top * 1.18 or 1)
+    ax.set_ylim(min([0, *used_limits]), max([top * 1.18 or 1, *used_limits]))
     ax.grid(visible=False, axis="x")
     ax.yaxis.set_major_formatter(make_count_tick_formatter())
     ax.set_ylabel("requests/s")
@@ -94,7 +95,7 @@ def draw_relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFr
     `frame`: rows of `compare.arms` or `compare.runs` for one pair of arms. A row without an interval gets no point.
     `original`: the reference report's differences (workload, arm, metric, relative), drawn as diamonds.
     """
-    labels = []
+    labels, used_limits = [], read_used_y_limits(ax)
     for index, row in enumerate(iter_rows(frame)):
         colour = arm_colour(row.arm)
         estimate, low, high = (100 * value for value in (row.relative, row.relative_low, row.relative_high))
@@ -112,7 +113,7 @@ def draw_relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFr
                 ax.plot(100 * value, index, "D", mfc=theme.white, mec=theme.black, markersize=6, label=label)
     ax.axvline(0, color=theme.black, linewidth=0.8)
     ax.set_yticks(range(len(labels)), labels)
-    ax.set_ylim(len(labels) - 0.4, -0.6)
+    ax.set_ylim(max([len(labels) - 0.4, *used_limits]), min([-0.6, *used_limits]))
     ax.grid(visible=False, axis="y")
     return ax
 

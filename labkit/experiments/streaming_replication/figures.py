@@ -12,6 +12,7 @@ from matplotlib.ticker import PercentFormatter
 
 from labkit._internal.number_formatting import MIB
 from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.plots.overlay import read_used_y_limits, separate_colours
 from labkit.analysis.plots.style import (
     BLUE,
     GREEN,
@@ -35,10 +36,13 @@ _LINE_STYLES = {"sent": (BLUE, "-"), "write": (ORANGE, "--"), "flush": (GREEN, "
 
 def plot_bytes_behind(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Plot how far one replica's WAL positions are behind the primary. `frame` holds its `position` events."""
+    used_limits = read_used_y_limits(ax)
     for name, (colour, dashes) in _LINE_STYLES.items():
         ax.plot(frame["second"], frame[f"{name}_behind_bytes"] / MIB, dashes, label=name, color=adapt_colour(colour))
+    separate_colours([ax], ax.get_lines()[-len(_LINE_STYLES) :])
     ax.set_ylabel("MiB behind")
-    ax.set_ylim(bottom=0)
+    ax.autoscale(axis="y")
+    ax.set_ylim(min([0, *used_limits]), max([*ax.get_ylim(), *used_limits]))
     return ax
 
 
@@ -58,6 +62,7 @@ def plot_replication_lag(run: Run, *, figsize: FigureSize = None) -> FigureWithA
                 node_data["second"], 1e3 * node_data[f"{name}_lag_s"], dashes, label=name, color=adapt_colour(colour)
             )
         ax.set_ylabel("lag, ms")
+        ax.autoscale(axis="y")  # An earlier panel has fixed the shared limits.
         ax.set_ylim(bottom=0)
         return ax
 

@@ -1,5 +1,7 @@
 """Plots follow the user's matplotlib style, and share an Axes with other plots."""
 
+import pickle
+
 import matplotlib.pyplot as plt
 import pandas as pd
 import pytest
@@ -9,8 +11,10 @@ from matplotlib.text import Text
 
 import labkit
 from labkit import frames, plots
+from labkit.analysis.plots.summary import draw_relative_differences, draw_throughput_bars
 from labkit.analysis.report.template import CellExecutor
 from labkit.errors import BadInput
+from labkit.experiments.streaming_replication.figures import plot_bytes_behind
 
 FAILOVERS = "422c93", "3c6e03"
 
@@ -120,5 +124,52 @@ def test_upgrade_notes_restore_the_default_rows_and_the_errors_per_minute_of_0_5
     figure = run.plot(["throughput", "latency", "cpu", "memory", "disk", "load_average"])
     labels = [ax.get_ylabel().split()[0] for ax in figure.axes]
     assert labels == ["throughput", "latency", "CPU", "memory", "disk", "host"]
-    ax = run.per_second().plot(x="second", y="errors_per_minute")
+    (ax,) = run.plot("errors_per_minute").axes
+    assert ax.get_ylabel() == "errors\nper minute"
     assert list(ax.lines[0].get_ydata()) == pytest.approx([60] * 4, rel=0.03)
+
+
+def test_a_second_plot_keeps_the_labels_that_the_user_gave_to_the_first():
+    _, ax = plt.subplots()
+    for name in ("before", "after"):
+        import_load(10, 4).plot("latency", ax=ax)
+        for line in ax.lines[-3:]:
+            line.set_label(f"{name} {line.get_label()}")
+    ax.legend()
+    assert read_legend(ax) == [f"{name} p{share}" for name in ("before", "after") for share in (50, 90, 99)]
+
+
+def test_twin_axes_get_different_colours_and_a_legend_next_to_each_y_axis():
+    run = import_load(10, 4)
+    (left,) = run.plot("latency").axes
+    run.plot("throughput", ax=(right := left.twinx())).draw_without_rendering()
+    assert to_hex(left.lines[0].get_color()) != to_hex(right.lines[0].get_color())
+    assert read_legend(right) == ["throughput"]
+    first, second = (ax.get_legend().get_window_extent() for ax in (left, right))
+    assert left.bbox.x0 < first.x0 < first.x1 < second.x0 < second.x1 < left.bbox.x1
+
+
+@pytest.mark.parametrize("metric", ["cpu", "waits"])
+def test_the_reason_for_a_missing_metric_names_the_labelled_run(metric):
+    (ax,) = import_load(10, 4).plot(metric, label="before").axes
+    assert ax.texts[0].get_text().startswith("before: not measured")
+
+
+def test_functions_that_draw_a_frame_keep_earlier_contents_in_view(make_run):
+    run = make_run(workloads=("get-user",))
+    positions = {f"{name}_behind_bytes": [0, 2**45] for name in ("sent", "write", "flush", "replay")}
+    for draw, frame in [
+        (draw_throughput_bars, frames.rounds(run)),
+        (draw_relative_differences, labkit.compare.arms(run)),
+        (plot_bytes_behind, pd.DataFrame({"second": [0, 1], **positions})),
+    ]:
+        _, ax = plt.subplots(subplot_kw={"ylim": (-60, 2e6)})
+        ax.plot([-50, 1e6])
+        low, high = draw(frame, ax).get_ybound()
+        assert low <= ax.dataLim.y0 < ax.dataLim.y1 <= high
+
+
+def test_figures_can_be_pickled():
+    run = import_load(10, 4)
+    for figure in (run.plot("latency", label="a"), plots.beside(frames.ecdf(run), plots.ECDF)):
+        assert pickle.loads(pickle.dumps(figure)).axes[0].get_ylim() == figure.axes[0].get_ylim()

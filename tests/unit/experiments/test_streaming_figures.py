@@ -155,3 +155,14 @@ def test_summary_mentions_default_synchronous_commit_recovery_conflict_and_slot(
     drawn = build_summary_chart(run)
     assert drawn is not None
     assert all(level in drawn.html() for level in LEVELS)
+
+
+def test_the_shared_y_axis_covers_a_second_replica_that_lags_more(tmp_path: Path) -> None:
+    run = RunStore(tmp_path).create("streaming-replication", StreamingReplication().as_dict(), versions={}, git=None)
+    for node, lag in zip(REPLICAS, (1, 100), strict=True):
+        values = {f"{name}_behind_bytes": lag << 20 for name in ("sent", "write", "flush", "replay")}
+        values |= dict.fromkeys(("write_lag_s", "flush_lag_s", "replay_lag_s"), lag)
+        run.record_event(LagSample(second=0, node=node, wal_bytes=0, loaded=True, **values))
+    for plot in (figures.plot_wal_positions, figures.plot_replication_lag):
+        ax = plot(run).axes[1]
+        assert ax.get_ylim()[0] == 0 < ax.dataLim.y1 < ax.get_ylim()[1]
