@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, cast
-from weakref import WeakKeyDictionary
 
 import matplotlib as mpl
 import numpy as np
@@ -37,7 +36,8 @@ from labkit.analysis.frames.block_timeline import tabulate_operations
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
-from labkit.analysis.plots.overlay import add_literal_legend, extend_view, list_twins, read_colour, separate_colours
+from labkit.analysis.plots.legends import DRAWN_TEXTS, LegendEntries, add_row_legend, label_y_axis
+from labkit.analysis.plots.overlay import extend_view, list_twins, read_colour
 from labkit.analysis.plots.style import (
     DASHES,
     FAULT_COLOUR,
@@ -68,10 +68,6 @@ _MARK_STYLES: dict[str, dict[str, Any]] = {
 }
 _LABEL_PT, _LABEL_CHARS_PER_IN = 1.3 * SMALL_FONT_PT, 13
 _MAX_LABEL_SHARE = 0.6  # of a plot's height
-_Entries = list[tuple[str, Any]]  # legend labels and their artists
-_DRAWN: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
-"""The artists of earlier calls -> their text. A line's text names its run, for the legend of a shared Axes."""
-_ASSIGNED_LABELS: WeakKeyDictionary[Any, str] = WeakKeyDictionary()  # to detect that the user has renamed a line
 
 
 def side_by_side(
@@ -129,12 +125,12 @@ def side_by_side(
         for name, row in zip(names, grid, strict=True):
             metric = PLOT_METRICS.get(name, _ERRORS_PER_MINUTE)
             if name not in PLOT_METRICS and any(name in query_samples.read_query_samples(c.run) for c in columns):
-                _add_legend(row, columns, _draw_sampled_query(name, columns, row), label, has_frame, labelspacing=0.2)
+                entries, options = _draw_sampled_query(name, columns, row), {"labelspacing": 0.2}
             elif metric.frame == "waits":
-                entries = _stack_wait_events(metric, columns, row, label)
-                _add_legend(row, columns, entries, label, has_frame, labelspacing=0.2)
+                entries, options = _stack_wait_events(metric, columns, row, label), {"labelspacing": 0.2}
             else:
-                _add_legend(row, columns, _draw_row(metric, columns, row, label), label, has_frame)
+                entries, options = _draw_row(metric, columns, row, label), {}
+            add_row_legend(row, [(c.title, c.run.id) for c in columns], entries, label, has_frame, **options)
             for cell, column in zip(row, columns, strict=True):
                 end_s = column.requests["second"].iloc[-1] + column.requests["second"].iloc[0]
                 # Leave a margin after a kill that ends the load, or the edge would hide its line.
@@ -145,9 +141,9 @@ def side_by_side(
         _label_faults(grid[0], columns, earlier, label)
         for cell, column in zip(grid[0], columns, strict=True):
             title = wrap_text(column.title, 32)
-            if not cell.get_title() and cell.title not in _DRAWN:
-                _DRAWN[cell.set_title(title, fontweight="bold", parse_math=False)] = title
-            elif cell.get_title() == _DRAWN.get(cell.title) != title:
+            if not cell.get_title() and cell.title not in DRAWN_TEXTS:
+                DRAWN_TEXTS[cell.set_title(title, fontweight="bold", parse_math=False)] = title
+            elif cell.get_title() == DRAWN_TEXTS.get(cell.title) != title:
                 cell.set_title("")  # The title named only the first run.
         for cell in grid[-1]:
             cell.set_xlabel("seconds")
@@ -264,8 +260,8 @@ def _create_axes_grid(rows: int, columns: Sequence[_FigureColumn], figsize: Figu
         return figure.subplots(rows, len(columns), sharex="col", sharey="row", squeeze=False, height_ratios=heights_in)
 
 
-def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes], label: str) -> _Entries:
-    entries: _Entries = []
+def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes], label: str) -> LegendEntries:
+    entries: LegendEntries = []
     top, headroom, line_chars = 0.0, 1.1, 40 if len(columns) > 1 else 64
     runs = [column.run for column in columns]
     numbers, hidden = containers.number_lines_of_runs(runs, len(LINE_STYLES)), containers.list_idle_containers(runs)
@@ -293,13 +289,13 @@ def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Seque
             headroom = 1.4  # keep the lines below the warning
     for ax in row:
         extend_view(ax, "y", 0, headroom * top or 1.0)
-    _label_y_axis(row[0], f"{metric.label or metric.name}\n{metric.unit}".strip())
+    label_y_axis(row[0], f"{metric.label or metric.name}\n{metric.unit}".strip())
     return entries
 
 
 def _stack_wait_events(
     metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes], label: str
-) -> _Entries:
+) -> LegendEntries:
     """Draw the active sessions of all nodes, stacked by wait event. An event has one colour in all columns."""
     profiles = [
         wait_events.build_wait_profiles(c.run).get((c.selection["workload"], c.selection["arm"])) for c in columns
@@ -327,13 +323,13 @@ def _stack_wait_events(
                 text.set_parse_math(False)
     for ax in row:
         extend_view(ax, "y", 0, 1.1 * top or 1.0)
-    _label_y_axis(row[0], metric.label)
+    label_y_axis(row[0], metric.label)
     return [(wrap_text(name, 30), layer) for name, drawn in layers.items() for layer in drawn]
 
 
-def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[Axes]) -> _Entries:
+def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[Axes]) -> LegendEntries:
     """Draw the series of a query of `sample=`. Its names are the user's text, and must not be parsed as mathtext."""
-    entries: _Entries = []
+    entries: LegendEntries = []
     bottom = top = 0.0
     note_lines, y_label, numbers = 0, "", dict[Any, int]()
     for ax, column in zip(row, columns, strict=True):
@@ -361,62 +357,11 @@ def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[A
         units = samples.values if samples and samples.labels and len(samples.values) == 1 else []
         if samples or not y_label:
             y_label = "\n".join(wrap_text(text, 18) for text in (name, *units))
-    _label_y_axis(row[0], y_label)
+    label_y_axis(row[0], y_label)
     for ax in row:
         extend_view(ax, "y", 1.1 * bottom, top + (top - bottom) * (0.1 + 0.16 * note_lines) or 1.0)  # room for the note
         if max(top, -bottom) >= 10_000:
             ax.yaxis.set_major_formatter(EngFormatter(sep=""))
-    return entries
-
-
-def _label_y_axis(ax: Axes, text: str) -> None:
-    """Label the y axis. If it already shows another metric, keep that metric's name and unit too."""
-    if ax.get_ylabel() and any(artist in _DRAWN for artist in (*ax.lines, *ax.patches)):
-        text = ax.get_ylabel() if text in ax.get_ylabel() else f"{ax.get_ylabel()}\n{text}"
-    ax.set_ylabel(text, parse_math=False)
-
-
-def _add_legend(
-    row: Any, columns: Sequence[_FigureColumn], entries: _Entries, label: str, has_frame: bool, **options: Any
-) -> None:
-    """Distinguish a row's new artists from its earlier ones by colour and label, and list all in one legend."""
-    separate_colours(row, [artist for _, artist in entries])
-    for artist in (artist for ax in row for artist in (*ax.lines, *ax.patches)):
-        if artist.get_label() != _ASSIGNED_LABELS.get(artist):
-            _DRAWN.pop(artist, None)  # Treat a renamed line as the user's own.
-    earlier = [artist for ax in row for artist in (*ax.lines, *ax.patches) if artist in _DRAWN]
-    for name, artist in entries:
-        column, suffix = columns[list(row).index(artist.axes)], f": {name}" if name else ""
-        is_ambiguous = any(_DRAWN[other] == column.title + suffix for other in earlier)
-        _DRAWN[artist] = (label or (column.run.id if is_ambiguous else column.title)) + suffix
-    users = _list_users_entries(row)
-    options |= {"loc": "center left", "bbox_to_anchor": (1, 0.5)}
-    if label or earlier or (users and not all(name for name, _ in entries)):
-        entries = [(_DRAWN[artist], artist) for artist in (*earlier, *(artist for _, artist in entries))]
-        for text, artist in entries:
-            artist.set_label(text)
-        if row[-1].figure.figure.get_layout_engine() is None:  # Nothing would make room for a legend outside the Axes.
-            options |= {"loc": "best", "bbox_to_anchor": None, "frameon": has_frame}
-    _ASSIGNED_LABELS.update({artist: artist.get_label() for _, artist in entries})
-    for twin in list_twins(row[-1]):  # Put each legend inside, next to its y axis. Outside, it would cover the ticks.
-        options.update(loc=f"center {row[-1].yaxis.get_label_position()}", bbox_to_anchor=None, frameon=has_frame)
-        if (legend := twin.get_legend()) and any(text in _DRAWN for text in legend.get_texts()):
-            legend.set(loc=f"center {twin.yaxis.get_label_position()}", bbox_to_anchor=None, frame_on=has_frame)
-    entries = [*users, *{(text, read_colour(artist)): (text, artist) for text, artist in entries}.values()]
-    if any(text for text, _ in entries):
-        texts = add_literal_legend(row[-1], entries, **options).get_texts()
-        _DRAWN.update({text: text.get_text() for text in texts[len(users) :]})
-        for users_text in texts[: len(users)]:
-            users_text.set_parse_math(mpl.rcParams["text.parse_math"])
-
-
-def _list_users_entries(row: Any) -> _Entries:
-    """Return the legend entries of the user's own artists, including those that only the current legend names."""
-    labelled = [(text, a) for ax in row for a, text in zip(*ax.get_legend_handles_labels(), strict=True)]
-    entries = [(text, artist) for text, artist in labelled if artist not in _DRAWN]
-    if legend := row[-1].get_legend():
-        shown = zip(legend.get_texts(), legend.legend_handles, strict=False)
-        entries += [(t.get_text(), a) for t, a in shown if t not in _DRAWN and t.get_text() not in dict(labelled)]
     return entries
 
 
@@ -454,7 +399,7 @@ def _label_faults(row: Sequence[Axes], columns: Sequence[_FigureColumn], earlier
         for note in (text for text in ax.texts if text.get_transform() is ax.transAxes and text not in earlier):
             note.set_y(note.get_position()[1] * data_share)
         chars = max(24, int(ax.bbox.width / ax.figure.dpi * _LABEL_CHARS_PER_IN / scale_font(1)))
-        for index, mark in enumerate(marks, sum(text in _DRAWN for text in ax.texts)):
+        for index, mark in enumerate(marks, sum(text in DRAWN_TEXTS for text in ax.texts)):
             text = mark.text if len(mark.text) <= chars else f"{mark.text[: chars - 13]}…{mark.text[-12:]}"
             text, end_s = f"{label}: {text}" if label else text, ax.get_xbound()[1]
             # Put the label on the wider side of its line, and move it as far as needed to stay inside the plot.
@@ -474,4 +419,4 @@ def _label_faults(row: Sequence[Axes], columns: Sequence[_FigureColumn], earlier
                 parse_math=False,
                 bbox={"facecolor": theme.white, "edgecolor": "none", "pad": 0.5},
             )
-            _DRAWN[annotation] = text
+            DRAWN_TEXTS[annotation] = text
