@@ -26,7 +26,7 @@ def _convert_paragraph(paragraph: str) -> str:
     if section := _SECTION_TITLE.match(paragraph):
         title = "Arguments" if section[1] == "Args" else section[1]
         return f"{title}:\n\n{_convert_paragraph(textwrap.dedent(paragraph[section.end() :]))}"
-    if re.match(r"option {2,}default {2,}meaning\n", paragraph):
+    if re.match(r"[= ]+\noption {2,}default {2,}meaning\n", paragraph):
         return _convert_option_table(paragraph)
     if paragraph.startswith("- "):
         return "\n".join(map(_convert_prose, re.split(r"\n(?=- )", paragraph)))
@@ -37,8 +37,8 @@ def _convert_paragraph(paragraph: str) -> str:
 
 
 def _convert_option_table(table: str) -> str:
-    """Convert a table whose columns are at least two spaces apart. An indented line continues the last column."""
-    head, *rows = (re.split(" {2,}", row, maxsplit=2) for row in re.split(r"\n(?! )", table))
+    """Convert a simple table of reStructuredText, without its borders. An indented line continues the last column."""
+    _, head, _, *rows, _ = (re.split(" {2,}", row, maxsplit=2) for row in re.split(r"\n(?! )", table))
     return format_table(head, [(f"`{name}`", f"`{default}`", _convert_prose(text)) for name, default, text in rows])
 
 

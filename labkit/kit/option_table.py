@@ -11,7 +11,8 @@ from labkit.kit.arguments import LoadTestOptions
 def append_option_table(function: Callable[..., object], omitted: Collection[str] = (), **defaults: object) -> None:
     """Append the options that the signature does not name to the docstring. `defaults` override the declared ones."""
     format_row = "{:17}  {:13}  {}".format
-    rows = [format_row("option", "default", "meaning")]
+    border = format_row("=" * 17, "=" * 13, "=" * 82)  # of a table in reStructuredText, which `labkit site` renders
+    rows = [border, format_row("option", "default", "meaning"), border]
     # `seed_is_random` is accepted only so that a run's stored parameters can be passed again.
     unlisted = {*inspect.signature(function).parameters, *omitted, "seed_is_random"}
     for name in sorted(set(LoadTestOptions.list_option_names()) - unlisted):
@@ -21,4 +22,4 @@ def append_option_table(function: Callable[..., object], omitted: Collection[str
             meaning += f" (one of {', '.join(map(json.dumps, choices))})"
         rows.append(format_row(name, repr(default).replace("'", '"'), meaning))
     lines = [textwrap.fill(row, 116, subsequent_indent=format_row("", "", ""), break_on_hyphens=False) for row in rows]
-    function.__doc__ = "\n".join([inspect.cleandoc(function.__doc__ or "").rstrip(), "", *lines])
+    function.__doc__ = "\n".join([inspect.cleandoc(function.__doc__ or "").rstrip(), "", *lines, border])
