@@ -15,6 +15,8 @@ import pandas as pd
 
 from labkit._internal.names import LOAD_TEST
 from labkit._internal.notice_records import RUNS_MIME
+from labkit._internal.secret_masking import redact_passwords
+from labkit._internal.secret_masking.notebook_text import find_secrets, read_distinctive_secrets
 from labkit._internal.secret_masking.parameters import mask_parameter
 from labkit.analysis.report import notebook_json, run_summary
 from labkit.errors import BadInput
@@ -151,7 +153,8 @@ def _read_notebook(path: Path) -> list[dict[str, Any]]:
     except (OSError, ValueError, KeyError, TypeError) as error:  # e.g. the job was killed while saving
         why = "it is not JSON" if isinstance(error, json.JSONDecodeError) else f"{type(error).__name__}: {error}"
         return [empty | {"problem": f"the notebook cannot be read: {why}"}]
-    errors = [f"{output['ename']}: {output['evalue']}".rstrip(": ") for output in outputs if "ename" in output]
+    exception = next((output for output in outputs if "ename" in output), None)
+    errors = [_describe_exception(exception, document)] if exception else []
     if papermill and not papermill.get("end_time"):
         errors.append("the notebook did not finish: its job was killed, or is still running")
     given, runs = mask_parameter("", papermill.get("parameters") or {}), {}
@@ -164,6 +167,18 @@ def _read_notebook(path: Path) -> list[dict[str, Any]]:
         return [empty | {"parameters": given, "changed": list(given), "problem": problem}]
     _add_notebook_parameters(list(runs.values()), defaults, given)
     return list(runs.values())
+
+
+def _describe_exception(output: Mapping[str, Any], document: notebook_json.Document) -> str:
+    """Return an exception's type and message, without the secrets that the message or the notebook's code marks."""
+    message = output["evalue"]
+    secrets = list(read_distinctive_secrets(message, find_secrets(message)))
+    for cell in document["cells"]:
+        if cell.get("cell_type") == "code":
+            source = notebook_json.join_lines(cell["source"])
+            secrets += read_distinctive_secrets(source, find_secrets(source, is_python=True))
+    masked = redact_passwords(message, known=[value for _, value in secrets])
+    return f"{output['ename']}: {masked}".rstrip(": ")
 
 
 def _read_parameter_cell(document: notebook_json.Document) -> dict[str, Any]:

@@ -5,15 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from typing import Any
-from urllib.parse import unquote
 
 from bs4 import BeautifulSoup
 
 from labkit._internal.secret_masking import list_encoded_forms
 from labkit._internal.secret_masking.matching import Secret
-from labkit._internal.secret_masking.notebook_text import find_secrets
+from labkit._internal.secret_masking.notebook_text import find_secrets, read_distinctive_secrets
 from labkit._internal.secret_masking.table_cells import find_secret_cells
-from labkit._internal.secret_masking.values import is_distinctive
 from labkit.course.hand_in.outputs import strip_ansi_codes
 
 MASK = "********"
@@ -123,13 +121,9 @@ class _KnownSecrets:
 
     def _add(self, text: str, secrets: Iterable[Secret]) -> None:
         """Store the distinctive ones among a text's secrets, in their decoded and encoded forms."""
-        for secret in secrets:
-            value = text[secret.start : secret.end]
-            if not is_distinctive(secret.name, value, is_quoted=text.startswith(("'", '"'), secret.end)):
-                continue
-            unescaped = re.sub(r"\\(\W)", r"\1", value)
-            for form in list_encoded_forms({value, unquote(value), unescaped}):
-                self._name_by_value.setdefault(form.lower(), secret.name)
+        for name, value in read_distinctive_secrets(text, secrets):
+            for form in list_encoded_forms([value]):
+                self._name_by_value.setdefault(form.lower(), name)
                 self._lengths_by_prefix.setdefault(form[:_PREFIX_CHARS].lower(), set()).add(len(form))
 
 

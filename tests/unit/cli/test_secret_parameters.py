@@ -54,6 +54,25 @@ def test_a_secret_parameter_is_in_no_export(tmp_path, name, by_papermill):
     assert (name if by_papermill else "vus") in exports["collect"]
 
 
+@pytest.mark.parametrize(
+    ("source", "template", "secret"),
+    [
+        *((f"{name} = {make(TYPED)!r}", "the backend rejected §", TYPED) for name, make in MAKE_VALUE.items()),
+        (f'url = "postgresql://ann:{TYPED}@db/app"', "invalid literal for int(): '§'", TYPED),
+        ("", "Command '['psql', 'postgresql://ann:§@db/app']' failed", "admin"),
+        ("", "cannot connect to host=db password=§ user=ann", "admin"),
+        ("", 'the response was {"token": "§"}', TYPED),
+        ('password = "user"', 'password authentication failed for user "ann"', ""),
+        ("vus = 7", "2 problems:\n- vus: 0 is out of range\n- users: 1 is out of range", ""),
+    ],
+)
+def test_collect_masks_only_the_secrets_in_an_exception(tmp_path, source, template, secret):
+    error = new_output("error", ename="ValueError", evalue=template.replace("§", secret), traceback=[])
+    cells = [new_code_cell(source), new_code_cell("load()", outputs=[error])]
+    nbformat.write(new_notebook(cells=cells), tmp_path / "failed.ipynb")
+    assert labkit.collect(tmp_path).problem.tolist() == [f"ValueError: {template.replace('§', MASK)}"]
+
+
 @pytest.mark.parametrize("secret", ["ann:admin", "ann:1", "ann:it's two words", ":x"])
 @pytest.mark.parametrize(
     "template",
