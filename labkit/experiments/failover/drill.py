@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import inspect
 from collections.abc import Callable
 from types import TracebackType
@@ -93,21 +92,17 @@ class FailoverDrill(UserFacing):
         from labkit.clusters import connection_reuse
         from labkit.experiments.failover.trial import FailoverTrialSteps
         from labkit.kit.measuring.metrics_sampling import sample_all_metrics
-        from labkit.kit.measuring.run_setup import preserve_sync_replication, run_on_cluster_without_sigterm_handler
+        from labkit.kit.measuring.run_setup import preserve_sync_replication, run_on_cluster_with_generators
         from labkit.loadgen.generator.generator_pool import GeneratorPool
 
         if parameters.cluster in _open_drills:
             _open_drills[parameters.cluster].abort()
         with contextlib.ExitStack() as stack:
-            start_generators = functools.cache(lambda: stack.enter_context(GeneratorPool(wait=False)))
-            self.run, self.cluster = stack.enter_context(
-                run_on_cluster_without_sigterm_handler(
-                    parameters, by_hand=parameters.by_hand, before_start=start_generators
+            self.run, self.cluster, generators = stack.enter_context(
+                run_on_cluster_with_generators(
+                    parameters, lambda: GeneratorPool(wait=False), by_hand=parameters.by_hand
                 )
             )
-            # The load generators must stop before the servers do. They were started first, so the exit stack would stop
-            # them last. Put their pool on the stack a second time to reverse that order.
-            generators = stack.enter_context(start_generators())
             generators.wait_ready()
             with connection_reuse.reuse_connections():
                 stack.enter_context(preserve_sync_replication(self.cluster))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor
 
@@ -17,7 +16,7 @@ from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.capacity_checks import resolve_nodes_per_arm
 from labkit.kit.measuring.live_display import open_live_view
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_all_metrics
-from labkit.kit.measuring.run_setup import run_on_cluster_without_sigterm_handler
+from labkit.kit.measuring.run_setup import run_on_cluster_with_generators
 from labkit.kit.parameters.load_parameters import ReadLoadParameters, WorkloadOrScriptParameters
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.block_runner import BlockRunner
@@ -69,22 +68,21 @@ def open_cluster_and_prepare_load(
     p: WorkloadOrScriptParameters, seconds: float, executor: Executor | None, activity: str
 ) -> Iterator[tuple[Cluster, PreparedLoad]]:
     """Combine `open_run_and_cluster` and `prepare_read_load`, and start the generators while the servers start."""
-    generator_stack = contextlib.ExitStack()
 
-    @functools.cache
-    def start_generators() -> contextlib.AbstractContextManager[GeneratorPool]:
-        generators = generator_stack.enter_context(GeneratorPool(p.generator_count, executor, wait=False))
-        if p.seeds_users_table:
-            data = dataset.DatasetSpec(p.users, p.locale, p.seed)
-            generators.preload([create_workload(name, data) for name in p.workload_names])
-        return contextlib.nullcontext(generators)
+    @contextlib.contextmanager
+    def start_generators() -> Iterator[GeneratorPool]:
+        with GeneratorPool(p.generator_count, executor, wait=False) as pool:
+            if p.seeds_users_table:
+                data = dataset.DatasetSpec(p.users, p.locale, p.seed)
+                pool.preload([create_workload(name, data) for name in p.workload_names])
+            yield pool
 
     with (
         interrupts.raise_on_sigterm(),
-        generator_stack,  # in case the servers do not start
-        run_on_cluster_without_sigterm_handler(p, before_start=start_generators) as (run, cluster),
-        generator_stack,  # Otherwise, the generators stop before the servers.
-        prepare_read_load(p, run, cluster, seconds, create_generators=start_generators, activity=activity) as reads,
+        run_on_cluster_with_generators(p, start_generators) as (run, cluster, generators),
+        prepare_read_load(
+            p, run, cluster, seconds, create_generators=lambda: contextlib.nullcontext(generators), activity=activity
+        ) as reads,
     ):
         yield cluster, reads
 

@@ -2,6 +2,7 @@
 
 open_run_and_cluster                     a new run on a cluster that may already exist and may be kept
 run_on_cluster_without_sigterm_handler   the same, for a run that the caller continues step by step
+run_on_cluster_with_generators           the same, with load generators that start while the servers do
 run_on_fresh_clusters                    a new or resumed run that recreates its cluster for every trial
 run_on_existing_cluster                  a new run on servers that labkit neither starts nor stops
 """
@@ -10,11 +11,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from labkit._internal import error_text, interrupts, paths, running_demos
 from labkit._internal.number_formatting import format_quantity
@@ -48,6 +50,9 @@ from labkit.results.checkers.server_settings import DECISIVE_SETTINGS
 from labkit.results.cleanup import discard_new_run
 from labkit.results.schema import PostgresqlInstallation, ServerRoleAndSettings
 from labkit.results.store import Run, RunStore, open_run
+
+if TYPE_CHECKING:
+    from labkit.loadgen.generator.generator_pool import GeneratorPool
 
 T = TypeVar("T")
 C = TypeVar("C", bound=Cluster)
@@ -158,6 +163,24 @@ def run_on_cluster_without_sigterm_handler(
             with interrupts.defer_sigterm():
                 save_logs(run, cluster, since=log_position)
         progress.enter_context(show_step_in_notebook("cleaning up", about_s=2 if p.provider == EMBEDDED.name else 5))
+
+
+@contextlib.contextmanager
+def run_on_cluster_with_generators(
+    p: ClusterParameters,
+    create_generators: Callable[[], contextlib.AbstractContextManager[GeneratorPool]],
+    *,
+    by_hand: bool = False,
+) -> Iterator[tuple[Run, Cluster, GeneratorPool]]:
+    """Yield a run, its cluster, and load generators that start while the servers do. Leave SIGTERM to the caller."""
+    generator_stack = contextlib.ExitStack()
+    start_once = functools.cache(lambda: generator_stack.enter_context(create_generators()))
+    with (
+        generator_stack,  # in case the servers do not start
+        run_on_cluster_without_sigterm_handler(p, by_hand=by_hand, before_start=start_once) as (run, cluster),
+        generator_stack,  # again, because the generators must stop before the servers do
+    ):
+        yield run, cluster, start_once()
 
 
 def _check_no_ha_manager_interferes(p: ServerParameters) -> None:
