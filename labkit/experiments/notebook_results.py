@@ -15,8 +15,7 @@ import pandas as pd
 
 from labkit._internal.names import LOAD_TEST
 from labkit._internal.notice_records import RUNS_MIME
-from labkit._internal.secret_masking import redact_passwords
-from labkit._internal.secret_masking.notebook_text import find_secrets, read_distinctive_secrets
+from labkit._internal.secret_masking.notebook_masker import NotebookSecrets, replace_secrets
 from labkit._internal.secret_masking.parameters import mask_parameter
 from labkit.analysis.report import notebook_json, run_summary
 from labkit.errors import BadInput
@@ -150,15 +149,15 @@ def _read_notebook(path: Path) -> list[dict[str, Any]]:
         document = notebook_json.read_notebook(path)
         outputs, papermill = list(notebook_json.iter_cell_outputs(document)), document["metadata"].get("papermill", {})
         defaults = _read_parameter_cell(document)
-    except (OSError, ValueError, KeyError, TypeError) as error:  # e.g. the job was killed while saving
+        exception = next((output for output in outputs if "ename" in output), None)
+        errors = [_describe_exception(exception, document)] if exception else []
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:  # e.g. the job was killed while saving
         why = "it is not JSON" if isinstance(error, json.JSONDecodeError) else f"{type(error).__name__}: {error}"
         return [empty | {"problem": f"the notebook cannot be read: {why}"}]
-    exception = next((output for output in outputs if "ename" in output), None)
-    errors = [_describe_exception(exception, document)] if exception else []
     if papermill and not papermill.get("end_time"):
         errors.append("the notebook did not finish: its job was killed, or is still running")
     given, runs = mask_parameter("", papermill.get("parameters") or {}), {}
-    for data in (output.get("data", {}) for output in outputs):
+    for data in (output.get("data") or {} for output in outputs):
         # A later record of the same run has all of its audits.
         for run in [data[FIGURES_MIME]] if FIGURES_MIME in data else data.get(RUNS_MIME, {}).get("runs", []):
             runs[run["run"]] = empty | run | {"problem": "; ".join(run["problems"] or errors[:1])}
@@ -170,14 +169,16 @@ def _read_notebook(path: Path) -> list[dict[str, Any]]:
 
 
 def _describe_exception(output: Mapping[str, Any], document: notebook_json.Document) -> str:
-    """Return an exception's type and message, without the secrets that the message or the notebook's code marks."""
-    message = output["evalue"]
-    secrets = list(read_distinctive_secrets(message, find_secrets(message)))
+    """Return an exception's type and message, without the secrets that the message or a cell's source marks."""
+    message, secrets = str(output.get("evalue") or ""), NotebookSecrets()
+    secrets.add_from_text(message)
     for cell in document["cells"]:
+        source = notebook_json.join_lines(cell.get("source") or "")
         if cell.get("cell_type") == "code":
-            source = notebook_json.join_lines(cell["source"])
-            secrets += read_distinctive_secrets(source, find_secrets(source, is_python=True))
-    masked = redact_passwords(message, known=[value for _, value in secrets])
+            secrets.add_from_code(source)
+        else:
+            secrets.add_from_text(source)
+    masked, _ = replace_secrets(message, secrets.find_in_text(message))
     return f"{output['ename']}: {masked}".rstrip(": ")
 
 

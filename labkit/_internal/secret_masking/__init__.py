@@ -7,7 +7,7 @@ Declarations:
 
 If the kind of text is known, a function of `maskers` applies its rules. `known_secrets` masks given values.
 
-A notebook mixes all languages with measurements, which must stay visible. Start reading at `notebook_text`.
+A notebook mixes all languages with measurements, which must stay visible. Start reading at `notebook_masker`.
 
 Texts can be long, so keep the time linear in the text. Never parse masked text: a password may be any word, such as
 "standby".

@@ -11,16 +11,15 @@ A secret is marked by one of:
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
-from urllib.parse import unquote
 
 from labkit._internal.secret_masking.labelled_values import find_labelled_secrets
 from labkit._internal.secret_masking.matching import Rule, Secret
 from labkit._internal.secret_masking.parameters import find_secret_parameters
 from labkit._internal.secret_masking.rules import NOTEBOOK_RULES
 from labkit._internal.secret_masking.table_cells import find_secrets_in_tables
-from labkit._internal.secret_masking.values import PLACEHOLDER, is_distinctive, is_secret_value
+from labkit._internal.secret_masking.values import PLACEHOLDER, is_secret_value
 from labkit._internal.secret_masking.vocabulary import NOTEBOOK_WORD, is_secret_name, is_unambiguous_name
 
 _TUPLE_ASSIGNMENT = re.compile(r"(?m)^[ \t(]*+(?P<names>(?:[\w.]++, *)+[\w.]++)\)? *= *\(?(?P<items>.+)")  # a, b = …
@@ -50,15 +49,6 @@ def find_secrets(text: str, *, is_python: bool = False) -> Iterator[Secret]:
         yield from structure.find_secrets(text)
     if not is_python:
         yield from find_secrets_in_tables(text)
-
-
-def read_distinctive_secrets(text: str, secrets: Iterable[Secret]) -> Iterator[tuple[str, str]]:
-    """Yield the name and value of each secret that can be masked without its label, both as written and decoded."""
-    for secret in secrets:
-        value = text[secret.start : secret.end]
-        if is_distinctive(secret.name, value, is_quoted=text.startswith(("'", '"'), secret.end)):
-            unescaped = re.sub(r"\\(\W)", r"\1", value)
-            yield from ((secret.name, form) for form in {value, unquote(value), unescaped})
 
 
 def _find_by_rule(rule: Rule, text: str) -> Iterator[Secret]:

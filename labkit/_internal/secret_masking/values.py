@@ -67,6 +67,13 @@ def is_distinctive(name: str, value: str, is_quoted: bool) -> bool:
     return is_secret_name(name) and not may_be_prose
 
 
+def has_password_symbols(value: str) -> bool:
+    """Recognize "My-Secret!" and "p@ssword", but not "Rostov-on-Don", "Hello!", a sentence or an email address."""
+    is_exclamation_or_email = re.fullmatch(r"\w+[!?]|[^@]+@[\w.-]+\.\w+", value)
+    has_symbol = re.fullmatch(r"(?=.*[!?@#$%^&*+=~])\S{6,}", value)
+    return bool(has_symbol) and not (is_exclamation_or_email or NUMBER.fullmatch(value) or PLACEHOLDER.fullmatch(value))
+
+
 def is_long_integer(value: str) -> bool:
     return value.isdigit() and len(value) > 5
 

@@ -1,6 +1,8 @@
 """No export of a notebook shows the value of a parameter that is declared secret."""
 
 import ast
+import json
+from urllib.parse import quote_plus
 
 import nbformat
 import pytest
@@ -63,6 +65,17 @@ def test_a_secret_parameter_is_in_no_export(tmp_path, name, by_papermill):
         ("", "cannot connect to host=db password=§ user=ann", "admin"),
         ("", 'the response was {"token": "§"}', TYPED),
         ('password = "user"', 'password authentication failed for user "ann"', ""),
+        ("", '{"password": "§"}', "12345"),
+        ("", '{"password":"§"}', "admin"),
+        ("", "curl -u ann:§ x", "admin"),
+        ('dsn="host=db password=hunter2x"', "rejected §", "hunter2x"),
+        ("%env PGPASSWORD=hunter2x", "rejected §", "hunter2x"),
+        ('password = "connect"', "connection refused", ""),
+        ("", "connect(password=None, port=1)", ""),
+        ('login_json = {"pin": "My-Secret!"}', "rejected §", "My-Secret!"),
+        ('login_json = dict(pin="4821")', "pin=§&id=4821 spin=4821 pin=48210", "4821"),
+        ('login_json["pin"] = "4821"', "{'pin': '§'}", "4821"),
+        ('login_json = {"pin": os.getenv("PIN", "4821")}', r'"{\"pin\":\"§\"}"', "4821"),
         ("vus = 7", "2 problems:\n- vus: 0 is out of range\n- users: 1 is out of range", ""),
     ],
 )
@@ -103,3 +116,44 @@ def test_only_the_text_of_a_secret_parameter_is_masked(template, secret):
 def test_the_password_of_an_f_string_is_masked_in_outputs():
     masker = SecretMasker(new_notebook(cells=[new_code_cell('basic_auth = f"{user}:Wint3rKey77"')]))
     assert masker.mask_text("sent Wint3rKey77") == f"sent {MASK}"
+
+
+@pytest.mark.parametrize(
+    ("cell", "error", "problem"),
+    [
+        ({"source": ""}, {"evalue": None}, "ValueError"),
+        ({"source": None}, {"data": None}, "ValueError"),
+        ({}, {"evalue": "no rows"}, "ValueError: no rows"),
+        ({"source": 1}, {}, "the notebook cannot be read"),
+        ({"metadata": None}, {}, "the notebook cannot be read"),
+    ],
+)
+def test_a_malformed_notebook_does_not_abort_collect(tmp_path, cell, error, problem):
+    cells = [{"cell_type": "code", "metadata": {}, "outputs": [{"ename": "ValueError"} | error]} | cell]
+    (tmp_path / "malformed.ipynb").write_text(json.dumps({"metadata": {}, "cells": cells}))
+    assert labkit.collect(tmp_path).problem.item().startswith(problem)
+
+
+@pytest.mark.parametrize("name", ["login_json", "register_json"])
+@pytest.mark.parametrize("secret", ["My-Secret!", "4821", "sunflower", "two words"])
+def test_a_parameter_value_is_masked_after_its_field_name(tmp_path, name, secret):
+    template = 'sent: POST /login {{"pin": "{0}"}} or pin={1}&id=1 or /login?pin={1}'
+    error = new_output("error", ename="BadInput", evalue=template.format(secret, quote_plus(secret)), traceback=[])
+    notebook = new_notebook(cells=[new_code_cell(f'{name} = {{"pin": "{secret}"}}', outputs=[error])])
+    nbformat.write(notebook, tmp_path / "failed.ipynb")
+    assert labkit.collect(tmp_path).problem.item() == f"BadInput: {template.format(MASK, MASK)}"
+    assert SecretMasker(notebook).mask_text(error.evalue) == template.format(MASK, MASK)
+
+
+@pytest.mark.parametrize("value", ["Moscow", "male", "1990-01-01", "4821", "Rostov-on-Don", "Hello!", "a@example.com"])
+def test_an_ordinary_parameter_value_stays_in_prose_and_tables(value):
+    masker = SecretMasker(new_notebook(cells=[new_code_cell(f'register_json = {{"about": "{value}"}}')]))
+    prose = f"Most rows have {value} in the column about: {value}"
+    assert masker.mask_markdown(prose) == prose
+    assert masker.mask_table(["about"], [[value]]) == (["about"], [[value]])
+
+
+def test_the_values_that_lab_4_proposes_stay_in_other_outputs():
+    proposal = new_output("stream", text="register_json = {'city': 'Moscow'}")
+    masker = SecretMasker(new_notebook(cells=[new_code_cell("register_json = None", outputs=[proposal])]))
+    assert masker.mask_text('{"city": "Moscow"}') == '{"city": "Moscow"}'
