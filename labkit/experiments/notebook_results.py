@@ -149,13 +149,10 @@ def _read_notebook(path: Path) -> list[dict[str, Any]]:
         document = notebook_json.read_notebook(path)
         outputs, papermill = list(notebook_json.iter_cell_outputs(document)), document["metadata"].get("papermill", {})
         defaults = _read_parameter_cell(document)
-        exception = next((output for output in outputs if "ename" in output), None)
-        errors = [_describe_exception(exception, document)] if exception else []
+        errors = _list_job_errors(document)
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:  # e.g. the job was killed while saving
         why = "it is not JSON" if isinstance(error, json.JSONDecodeError) else f"{type(error).__name__}: {error}"
         return [empty | {"problem": f"the notebook cannot be read: {why}"}]
-    if papermill and not papermill.get("end_time"):
-        errors.append("the notebook did not finish: its job was killed, or is still running")
     given, runs = mask_parameter("", papermill.get("parameters") or {}), {}
     for data in (output.get("data") or {} for output in outputs):
         # A later record of the same run has all of its audits.
@@ -166,6 +163,16 @@ def _read_notebook(path: Path) -> list[dict[str, Any]]:
         return [empty | {"parameters": given, "changed": list(given), "problem": problem}]
     _add_notebook_parameters(list(runs.values()), defaults, given)
     return list(runs.values())
+
+
+def _list_job_errors(document: notebook_json.Document) -> list[str]:
+    """Return the notebook's first exception, and a message if papermill did not reach its end."""
+    exception = next((output for output in notebook_json.iter_cell_outputs(document) if "ename" in output), None)
+    errors = [_describe_exception(exception, document)] if exception else []
+    papermill = document["metadata"].get("papermill")
+    if papermill and not papermill.get("end_time"):
+        errors.append("the notebook did not finish: its job was killed, or is still running")
+    return errors
 
 
 def _describe_exception(output: Mapping[str, Any], document: notebook_json.Document) -> str:
