@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import binascii
 import functools
-import hashlib
 import importlib.metadata
 import itertools
 from collections.abc import Callable, Iterator, Sequence
@@ -25,6 +24,11 @@ import numpy.typing as npt
 
 from labkit._internal.numpy_values import unwrap_numpy_fields
 from labkit.errors import BadInput
+
+try:  # For short keys, CPython's own MD5 takes half the time of OpenSSL's. Some builds omit it.
+    from _md5 import md5  # type: ignore[import-not-found]
+except ImportError:
+    from hashlib import md5
 
 if TYPE_CHECKING:
     from faker import Faker
@@ -149,7 +153,8 @@ def generate_names(spec: DatasetSpec) -> UserNames:
 def generate_copy_text(spec: DatasetSpec) -> Iterator[bytes]:
     """Yield all rows in the text format of COPY, BLOCK_ROWS at a time.
 
-    A block is built column by column from encoded words, which is much faster than formatting each row.
+    A block is built from columns of fixed width, whose padding is then removed. That is much faster than formatting
+    each row. The padding is NUL, which PostgreSQL's text cannot contain.
     """
     pools = _build_word_pools(spec.locale, spec.seed)
     first, second, birthdate, sentence, city = map(
@@ -163,28 +168,34 @@ def generate_copy_text(spec: DatasetSpec) -> Iterator[bytes]:
         cities, openings, closings = (rng.integers(0, _POOL_SIZE, BLOCK_ROWS) for _ in range(3))
         has_two_sentences = rng.integers(0, 2, BLOCK_ROWS)
         birthdates = rng.integers(0, len(_BIRTHDATES), BLOCK_ROWS)
-        hash_characters = _BCRYPT_ALPHABET[rng.integers(0, 64, BLOCK_ROWS * _BCRYPT_REST, dtype=np.uint8)]
+        hash_characters = _BCRYPT_ALPHABET.take(rng.integers(0, 64, BLOCK_ROWS * _BCRYPT_REST, dtype=np.uint8))
         hex_ids = np.frombuffer(binascii.hexlify(_compute_ids(spec, block)), "S32")
-        columns = [
-            hex_ids,
-            first[firsts],
-            second[seconds],
-            birthdate[birthdates],
-            sentence[openings] + np.where(has_two_sentences, second_sentence[closings], b""),
-            city[cities],
-            np.char.add(_BCRYPT_PREFIX, hash_characters.view(f"S{_BCRYPT_REST}")),
+        fields: list[npt.ArrayLike] = [
+            *(hex_ids, b"\t"),
+            *(first[firsts], b"\t"),
+            *(second[seconds], b"\t"),
+            *(birthdate[birthdates], b"\t"),
+            *(sentence[openings], np.where(has_two_sentences, second_sentence[closings], b""), b"\t"),
+            *(city[cities], b"\t"),
+            *(_BCRYPT_PREFIX, hash_characters.view(f"S{_BCRYPT_REST}"), b"\n"),
         ]
-        rows = zip(*(column[: len(hex_ids)].tolist() for column in columns), strict=True)
-        yield b"\n".join([*map(b"\t".join, rows), b""])
+        yield _join_rows(fields, len(hex_ids))
 
 
-def _encode_for_copy(words: Sequence[str]) -> npt.NDArray[np.object_]:
-    return np.array([word.translate(_COPY_ESCAPES).encode() for word in words], object)
+def _encode_for_copy(words: Sequence[str]) -> npt.NDArray[np.bytes_]:
+    return np.array([word.translate(_COPY_ESCAPES).encode() for word in words])
+
+
+def _join_rows(fields: Sequence[npt.ArrayLike], row_count: int) -> bytes:
+    """Concatenate the fields of the first rows, without their padding. A field is a column or a constant."""
+    columns = [np.atleast_1d(field)[:row_count] for field in fields]
+    rows = np.rec.fromarrays(np.broadcast_arrays(*columns))
+    return rows.tobytes().translate(None, b"\0")
 
 
 def _compute_ids(spec: DatasetSpec, block: int) -> bytes:
     numbers = range(block * BLOCK_ROWS, min((block + 1) * BLOCK_ROWS, spec.users))
-    md5, key_format = hashlib.md5, b"%d:%%d" % spec.seed
+    key_format = b"%d:%%d" % spec.seed
     return b"".join([md5(key_format % number, usedforsecurity=False).digest() for number in numbers])
 
 
