@@ -17,6 +17,7 @@ from fixtures.hand_ins import check_hand_in, render_on_github
 from fixtures.html_exports import images_in_exports
 from fixtures.kernel_sockets import list_papermill_arguments
 from fixtures.optional_programs import needs
+from releases import saving
 
 import labkit
 from labkit._internal.number_formatting import format_number, format_relative_change
@@ -45,6 +46,7 @@ def run_with_papermill(notebook, checks, folder, **parameters):
     assert done.returncode == 0, done.stderr[-4000:]
     results = labkit.collect(folder).query("notebook == 'out.ipynb'")
     assert results["valid"].all(), results["problem"]
+    assert saving.find_parquet_errors({"collect": results}) == {}
     assert not results.query("measure == 'requests/s'").duplicated("series").any(), results["series"]
     return nbformat.read(executed, as_version=4)
 

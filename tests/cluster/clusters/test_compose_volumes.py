@@ -8,6 +8,7 @@ import subprocess
 import pytest
 from fixtures.compose_stacks import READY_S, UNPUBLISHED, running
 from fixtures.optional_programs import needs
+from releases import saving
 
 import labkit
 
@@ -28,7 +29,9 @@ def test_rows_survive_down_and_up_after_the_edits_that_check_names(tmp_path):
         stack = labkit.compose(project.name)
         project.psql("pgmaster", "CREATE TABLE notes AS SELECT 1")
         stack.node("pgslave").control.write_file("only-here", "")
-        remedies = stack.check().set_index("node").remedy
+        problems = stack.check()
+        assert saving.find_parquet_errors({"check": problems}) == {}
+        remedies = problems.set_index("node").remedy
         assert list(remedies.index) == ["pgmaster", "clean"]
         assert stack.check(blocking_only=True).empty
 
