@@ -3,11 +3,20 @@
 PYTHON ?= python3
 VENV   ?= .venv
 BIN    := $(VENV)/bin
+ifneq ($(words $(VENV)),1)
+$(error VENV must be a path without spaces. Give it relative to this folder, as in VENV=.venv)
+endif
+
 # uv installs packages in a fifth of pip's time. If uv is not on the PATH, it is installed into .venv.
-UV     := $(or $(shell command -v uv 2>/dev/null),$(BIN)/uv)
+# Ignore the uv of an activated virtual environment, which may belong to another clone.
+UV := $(or $(shell uv=$$(command -v uv) && [ ! -e "$${uv%/*}/../pyvenv.cfg" ] && echo uv),$(BIN)/uv)
+
+# For programs that start others by name: an activated virtual environment may belong to another clone.
+VENV_PATH = PATH="$$(CDPATH= cd $(BIN) && pwd):$$PATH"
 
 # Number of pytest workers: the core count plus two, because tests spend half of their time waiting for servers.
-WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
+# At most 6: a worker runs about four servers, each takes a System V shared memory segment, and macOS allows 32 segments.
+WORKERS ?= $(shell workers=$$(($$(getconf _NPROCESSORS_ONLN) + 2)); echo $$((workers < 6 ? workers : 6)))
 
 PYTEST   = $(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --max-worker-restart 0
 QUICK    = quick and not long and not needs
@@ -32,8 +41,16 @@ PARAMS    = $(if $(USERS),-p users=$(USERS)) $(if $(VUS),-p vus=$(VUS)) $(if $(D
 # `make notebook-report` takes the same three, and PROVIDER. If empty, the value comes from lab 1's first code cell.
 PROVIDER ?=
 LAB_PARAMS = $(if $(USERS),-p users $(USERS)) $(if $(VUS),-p vus $(VUS)) $(if $(DURATION),-p duration_s $(DURATION)) $(if $(PROVIDER),-p provider $(PROVIDER))
-PAPERMILL  = PATH="$(abspath $(BIN)):$$PATH" papermill
+PAPERMILL  = $(VENV_PATH) $(BIN)/papermill
 
+# A virtual environment stores absolute paths, so in a moved or copied clone its commands fail or run the original's labkit.
+# relocate-venv rewrites these paths. If the environment's Python no longer works, as on another machine, it is rebuilt.
+RELOCATION_SCRIPT = labkit/_internal/venv_relocation.py
+CHECK_VENV_PYTHON = $(BIN)/python -I -B -c 'import os, sysconfig; os.stat(sysconfig.get_path("purelib"))' 2>/dev/null
+REBUILD  := $(if $(wildcard $(VENV)/pyvenv.cfg),$(shell $(CHECK_VENV_PYTHON) || echo rebuild-venv))
+RELOCATE := $(if $(REBUILD),,$(if $(wildcard $(VENV)/lib/*/site-packages/*.dist-info),relocate-venv))
+
+.PHONY: relocate-venv rebuild-venv
 .PHONY: help report docker-report notebook-report lab site unit test test-more test-all coverage walks check generated bench bench-speed sample example-report evidence release clean install install-dev
 
 help:
@@ -73,7 +90,7 @@ notebook-report: install
 	$(BIN)/labkit hand-in build/lab1.ipynb -o "$(abspath build/lab1.html)"
 
 lab: install
-	$(BIN)/labkit lab
+	$(VENV_PATH) $(BIN)/labkit lab
 
 site: $(VENV)/.installed-site
 	$(BIN)/labkit site -o build/site
@@ -142,20 +159,28 @@ evidence: install-dev
 release: install-dev
 	PYTHONPATH=tests $(BIN)/python -m releases.record $(NAME) $(COMMIT)
 
-clean:
+clean: $(RELOCATE) $(if $(REBUILD),$(VENV)/.installed)
 	@if [ -x $(BIN)/labkit ]; then $(BIN)/labkit down --all --purge; fi
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
 
-install: $(VENV)/.installed
+# A rebuild keeps the kind of installation.
+install: $(VENV)/.installed $(if $(REBUILD),$(wildcard $(VENV)/.installed-*))
 install-dev: $(VENV)/.installed-dev
 
-$(BIN)/python:
+relocate-venv:
+	@$(BIN)/python -I -S $(RELOCATION_SCRIPT) $(VENV)
+
+$(BIN)/python: $(REBUILD) | $(RELOCATE)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 	  { echo "labkit needs Python 3.11 or later; $(PYTHON) is older. Try: make PYTHON=python3.12 $(MAKECMDGOALS)"; exit 2; }
+ifeq ($(REBUILD),)
 	@$(PYTHON) -m venv $(VENV)
+else
+	@$(PYTHON) -I -S $(RELOCATION_SCRIPT) --rebuild $(VENV)
+endif
 
 # A virtual environment created by uv has no pip, so install pip first.
-$(BIN)/uv: | $(BIN)/python
+$(BIN)/uv: $(REBUILD) | $(BIN)/python
 	@$(BIN)/python -c 'import pip' 2>/dev/null || $(BIN)/python -m ensurepip >/dev/null
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
 
@@ -164,7 +189,7 @@ $(VENV)/.installed-site: PACKAGES = .[site]
 $(VENV)/.installed-dev: PACKAGES = .[dev,bench,distributed,patroni,site]
 
 # The dev and site installations include labkit itself, so they also touch .installed.
-$(VENV)/.installed $(VENV)/.installed-site $(VENV)/.installed-dev: pyproject.toml constraints.txt | $(BIN)/python $(UV)
+$(VENV)/.installed $(VENV)/.installed-site $(VENV)/.installed-dev: pyproject.toml constraints.txt $(REBUILD) | $(BIN)/python $(filter $(BIN)/uv,$(UV))
 	@echo "Installing labkit and what it needs into $(VENV): about half a minute, longer on a slow network."
 	@# Version 0.2 used the distribution name `labkit`, and its files would conflict.
 	@VIRTUAL_ENV=$(VENV) $(UV) pip uninstall --quiet labkit
