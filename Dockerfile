@@ -10,7 +10,9 @@ RUN docker compose version >/dev/null 2>&1 || { \
       rm -rf /var/lib/apt/lists/*; }
 COPY pyproject.toml constraints.txt /opt/lab/
 # jsonschema works without rfc3987-syntax, whose import would add seconds to each start of JupyterLab or papermill.
+# COPY keeps the modes of a clone made with umask 077, and the entrypoint reads constraints.txt as the clone's owner.
 RUN cd /opt/lab && \
+    chmod a+r constraints.txt && \
     python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' \
       >requirements.txt && \
     python -m pip install --no-cache-dir --disable-pip-version-check --root-user-action=ignore --only-binary :all: \

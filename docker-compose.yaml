@@ -147,6 +147,7 @@ services:
       - sh
       - -euc
       - |
+        [ -r /etc/labkit/service.json ] || { echo "service.json is private; in the clone, run: chmod -R a+rX configs/service" >&2; exit 1; }
         (umask 077 && cat /run/secrets/service_password >/tmp/pgpass)
         exec python -m labkit.loadgen.service /etc/labkit/service.json
     configs: [{source: service, target: /etc/labkit/service.json}]

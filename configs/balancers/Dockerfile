@@ -11,4 +11,7 @@ RUN for program in haproxy pgbouncer pgpool psql; do command -v $program || miss
 # Debian's own `psql` is a script that looks for this binary: with a role check of every node each second, the script took most of a core.
 RUN ln -s "$(find /usr/lib/postgresql -name psql | sort -V | tail -n 1)" /usr/local/bin/psql
 USER 10001:10001
-ENTRYPOINT ["sh", "/etc/labkit/balancer.sh"]
+# This user cannot read the mounted files of a clone made with umask 077, not even balancer.sh.
+ENTRYPOINT ["sh", "-c", "for file in /etc/labkit/*; do \
+  [ -r \"$file\" ] || { echo \"cannot read $file; in the clone, run: chmod -R a+rX configs/balancers\" >&2; exit 1; }; \
+  done; exec sh /etc/labkit/balancer.sh \"$@\"", "sh"]

@@ -16,6 +16,7 @@ node=$(cat /etc/hostname)
 data=$PGDATA
 PGPASSFILE=/run/labkit/pgpass PGUSER=labkit_admin PGDATABASE=postgres PGCONNECT_TIMEOUT=2
 export PGPASSFILE PGUSER PGDATABASE PGCONNECT_TIMEOUT
+configs=${0%/*}
 first=pg1
 deadline_s=600
 
@@ -33,6 +34,22 @@ primary() {
 # If any node responds, even a replica, the cluster exists: a second one must not be created beside it.
 others_answer() { query --dbname 'host=nodes' -c 'SELECT 1' >/dev/null 2>&1; }
 
+as_postgres() { setpriv --reuid=postgres --regid=postgres --init-groups "$@"; }
+
+# In a clone made with umask 077 or 027, only root can read the mounted configs/postgresql/.
+configs_are_private() {
+  [ -n "$(as_postgres find "$configs" ! -type l \( ! -readable -o -type d ! -executable \) 2>/dev/null)" ]
+}
+
+# Give user postgres a copy. It is on the volume, where pg_rewind and `postgres -C` find included files while the node is down.
+copy_configs() {
+  copy=/var/lib/postgresql/configs
+  as_postgres rm -rf "$copy"
+  as_postgres mkdir -m 700 "$copy"
+  tar -C "$configs" --mode=u+rwX,go= -cf - . | as_postgres tar -C "$copy" -xmf -
+  configs=$copy
+}
+
 as_root() {
   if [ -e /etc/alpine-release ] || ! setpriv --version >/dev/null 2>&1; then
     fail "this image is based on Alpine or BusyBox, or cannot run setpriv; set LABKIT_PG_IMAGE to one based on Debian, such as postgres:18"
@@ -40,7 +57,8 @@ as_root() {
   # libpq requires a password file that no other user can read, whatever the owner of the secret.
   (umask 077 && cat /run/secrets/passwords >"$PGPASSFILE")
   chown postgres: "$PGPASSFILE" /run/labkit /var/lib/postgresql
-  exec setpriv --reuid=postgres --regid=postgres --init-groups sh "$0" run
+  if configs_are_private; then copy_configs; fi
+  exec setpriv --reuid=postgres --regid=postgres --init-groups sh "$configs/node.sh" run
 }
 
 check_version() {
@@ -122,11 +140,11 @@ read_lines() {
 # beside the data, adds to them. The password rules for the container's subnet are widened to any address: Docker Desktop
 # may present connections from the host with an address outside that subnet. Ports are published on 127.0.0.1 only.
 configure() {
-  folder=/etc/labkit/$2
+  folder=$configs/$2
   for file in postgresql.conf pg_hba.conf; do
-    [ -r "$folder/$file" ] || fail "configs/postgresql/$2/$file is missing, or not readable by all users"
+    [ -r "$folder/$file" ] || fail "configs/postgresql/$2/$file is missing or unreadable"
   done
-  { read_lines /etc/labkit/labkit_hba.conf && read_lines "$folder/pg_hba.conf"; } |
+  { read_lines "$configs/labkit_hba.conf" && read_lines "$folder/pg_hba.conf"; } |
     LC_ALL=C sed -E 's/[[:space:]]samenet([[:space:]]+scram-sha-256)/ all\1/' >/run/labkit/pg_hba.conf
   ignored='data_directory|config_file|hba_file|ident_file|external_pid_file|port|listen_addresses'
   ignored="$ignored|unix_socket_directories|cluster_name|primary_conninfo|primary_slot_name"

@@ -11,6 +11,6 @@ COPY constraints.txt configs/service/requirements.txt ./
 RUN python -m pip install --no-cache-dir --disable-pip-version-check --root-user-action=ignore \
       --requirement requirements.txt --constraint constraints.txt
 COPY labkit labkit
-# The file system is read-only at run time.
-RUN python -m compileall -q labkit
+# The file system is read-only at run time. COPY keeps the modes of a clone made with umask 077.
+RUN python -m compileall -q labkit && chmod -R a+rX labkit
 USER 10001:10001

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import stat
 import subprocess
 import sys
 from pathlib import Path
@@ -36,6 +37,13 @@ def copy_example_stack(work_folder: Path) -> None:
         target.chmod(0o755 if source.is_dir() else 0o644)  # the containers read these files as the user postgres
 
 
+def _is_readable_by_all(folder: Path) -> bool:
+    """Return whether a container's user can read a bind mount of `folder`, unlike in a clone made with umask 077."""
+    modes = [path.stat().st_mode for path in (folder, *folder.rglob("*")) if path.exists()]
+    can_enter = all(mode & stat.S_IXOTH for mode in modes if stat.S_ISDIR(mode))
+    return can_enter and all(mode & stat.S_IROTH for mode in modes)
+
+
 def _require_compose() -> None:
     command = ["docker", "compose", "ls"]
     if not shutil.which("docker") or subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True).returncode:
@@ -65,7 +73,7 @@ def compose_example(project: str, command: str, **variables: str) -> None:
     is_teardown, compose_file = command.startswith("down"), ""
     if is_teardown:
         own_container.release_network(engine, f"{project}_default")
-    elif own_container.find_own_container(engine):
+    elif own_container.find_own_container(engine) or not _is_readable_by_all(folder / "db"):
         compose_file = file_volumes.copy_files_to_volumes(engine, compose, environment, provider.read_image_name())
         compose += ["--file", "-"]
     arguments = [*compose, *command.split()]
