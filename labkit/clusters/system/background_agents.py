@@ -64,6 +64,7 @@ class BackgroundAgent:
         if self.running():
             return
         record: dict[str, Any] = {
+            "folder": str(self.folder),
             "command": list(command),
             "account": asdict(account),
             "environment": dict(environment or {}),  # may contain a password, hence the file mode 0600
@@ -94,8 +95,12 @@ class BackgroundAgent:
             record = json.loads(self.launch_record_file.read_text(encoding="utf-8"))
             process = psutil.Process(record["pid"])
             if _read_start_time(process) == record["created"] and process.status() != psutil.STATUS_ZOMBIE:
-                return process
+                # A copy of the folder has the record too. Only a folder that was moved takes the process along.
+                return process if record.get("folder") == str(self.folder) or self._works_here(process) else None
         return None
+
+    def _works_here(self, process: psutil.Process) -> bool:
+        return Path(retry_as_owner(process.pid, process.cwd)).is_relative_to(self.folder.resolve())
 
     def running(self) -> bool:
         return self.process() is not None
