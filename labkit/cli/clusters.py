@@ -24,7 +24,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers import PROVIDERS, get_provider
 from labkit.clusters.providers.attach.provider import AttachedCluster
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec, ClusterWasMoved
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS, ProviderMetadata
 from labkit.clusters.reservation import (
     find_killed_run_of_cluster,
@@ -123,6 +123,7 @@ def up_command(
     if replicas is None:
         replicas = ClusterSpec(name).replicas
         with contextlib.suppress(ClusterError):  # `up_down.up` below raises the same error again
+            up_down.prepare_if_moved(name, provider_name)
             existing = up_down.find_cluster(name, provider=provider_name)
             if existing:
                 current_replicas = sum(not _was_added(node) for node in existing.nodes) - 1
@@ -157,12 +158,7 @@ def status_command(name: str | None, provider_name: str, as_json: bool) -> None:
         list_existing = make_text_remedy(f"there are: {', '.join(names)}")
         create = Remedy("up", "makes one", name=name, provider=provider_name)
         raise BadInput(f"there is no cluster {name!r}", remedy=list_existing if names else create)
-    statuses = []
-    for listed_name in names if name is None else [name]:
-        cluster = up_down.find_cluster(listed_name, provider=provider_name)
-        statuses.append(
-            read_cluster_status(cluster) if cluster else _describe_incomplete_cluster(listed_name, provider_name)
-        )
+    statuses = [_read_status_by_name(listed, provider_name) for listed in (names if name is None else [name])]
     hint = error_text.format_remedies([Remedy("up", "finds or creates one", provider=provider_name)])
     print_result(
         as_json, statuses, *(_format_cluster_status(statuses) if statuses else [f"there is no cluster; {hint}"])
@@ -399,12 +395,23 @@ def _describe_node(node: Node, lag: ReplicaLag | None, *, login_refused: bool, r
     }
 
 
-def _describe_incomplete_cluster(name: str, provider_name: str) -> dict[str, Any]:
+def _read_status_by_name(name: str, provider_name: str) -> dict[str, Any]:
+    try:
+        cluster = up_down.find_cluster(name, provider=provider_name)
+    except ClusterWasMoved as error:
+        return _describe_unusable_cluster(name, provider_name, error)
+    if cluster:
+        return read_cluster_status(cluster)
     remedies = [
         Remedy("up", "completes it", name=name, provider=provider_name),
         Remedy("down", "removes it", name=name, provider=provider_name),
     ]
-    problem = _format_problems([ClusterError("creation is in progress or was interrupted", remedy=remedies)])
+    incomplete = ClusterError("creation is in progress or was interrupted", remedy=remedies)
+    return _describe_unusable_cluster(name, provider_name, incomplete)
+
+
+def _describe_unusable_cluster(name: str, provider_name: str, error: ClusterError) -> dict[str, Any]:
+    problem = _format_problems([error])
     unknown = dict.fromkeys(("version", "binaries", "manager"))
     lists = "nodes", "external_subscribers", "inactive_slots", "conflicting_primaries"
     empty: dict[str, list[Any]] = {key: [] for key in lists}

@@ -30,6 +30,7 @@ from labkit._internal.progress import print_notice, print_to_stderr
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import private_folders, providers
 from labkit.clusters.providers import provider_metadata
+from labkit.clusters.providers.interface import ClusterWasMoved
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
@@ -194,7 +195,10 @@ def mark_as_user_owned(provider: ProviderName, cluster: str) -> None:
 def was_started_by_user(name: str, provider: ProviderName) -> bool:
     """Return whether the cluster is running and was not started for an experiment. The caller must hold its lock."""
     is_of_run = read_run_id_marker(provider, name, "run") and not _is_held_by_lab(provider, name, "experiment.lock")
-    existing = None if is_of_run else providers.get_provider(provider).find(name)
+    try:
+        existing = None if is_of_run else providers.get_provider(provider).find(name)
+    except ClusterWasMoved:  # nobody has started it in this folder
+        return False
     return existing is not None and any(node.control.running() for node in existing.nodes)
 
 

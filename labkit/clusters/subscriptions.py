@@ -37,7 +37,7 @@ SELECT subslotname::text, srrelid::regclass::text FROM pg_subscription_rel JOIN 
 WHERE srsubstate NOT IN ('s', 'r') AND subslotname IS NOT NULL ORDER BY 2"""
 _TABLE_SYNC_SLOT = re.compile(r"pg_\d+_sync_\d+_\d+")  # exists only while a subscription copies a table
 _MAX_LISTED_TABLES = 3
-_PG_SUBSCRIPTION_FILE, _MAX_CATALOG_BYTES, _NAME_BYTES = "global/6100", 2**20, 64
+PG_SUBSCRIPTION_FILE, _MAX_CATALOG_BYTES, _NAME_BYTES = "global/6100", 2**20, 64
 
 
 class LogicalSlot(NamedTuple):
@@ -70,7 +70,7 @@ class StoredSlotNames:
         self._catalog = b""
         with contextlib.suppress(ClusterError):
             if isinstance(node.control, SupportsOfflineFileAccess):
-                self._catalog = node.control.read_file(_PG_SUBSCRIPTION_FILE, 0, _MAX_CATALOG_BYTES)
+                self._catalog = node.control.read_file(PG_SUBSCRIPTION_FILE, 0, _MAX_CATALOG_BYTES)
 
     def __contains__(self, name: object) -> bool:
         return str(name).encode().ljust(_NAME_BYTES, b"\0") in self._catalog

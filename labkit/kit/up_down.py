@@ -14,6 +14,7 @@ from labkit.clusters import app_privileges, private_folders, providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import state
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.state import ClusterState
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import COMPOSE, EMBEDDED, ProviderName
@@ -78,6 +79,7 @@ def up(
         private_folders.create_private_folder(cluster_provider.declaration.root())
         cancel_teardown(cluster_provider.declaration.name, name)
     if provider == EMBEDDED.name:
+        prepare_if_moved(name, provider)
         manager_record = record.read(name)
     if manager_record is None and manager is None:
         manager_options = {"preset": preset, "timings": timings, "stores": stores}
@@ -138,6 +140,12 @@ def up(
         return managers.get_manager(manager_record.manager if manager_record else str(manager)).up(
             replace(spec, replicas=unwrap_numpy(replicas))
         )
+
+
+def prepare_if_moved(name: str, provider: str) -> None:
+    """Prepare an embedded cluster for a start in the folder to which it was moved or copied. Raises ClusterError."""
+    if provider == EMBEDDED.name:
+        EmbeddedProvider().adopt_if_moved(name, may_stop_servers=True)
 
 
 def _build_current_cluster_spec(

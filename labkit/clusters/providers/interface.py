@@ -7,10 +7,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 from labkit._internal.numpy_values import unwrap_numpy, unwrap_numpy_fields
+from labkit.errors import Declined
 
 if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
     from labkit.clusters.providers.provider_metadata import ProviderMetadata
+
+
+class ClusterWasMoved(Declined):
+    """A cluster's folder was moved or copied, and labkit cannot use the cluster there. Nothing changed."""
 
 
 @dataclass(frozen=True)

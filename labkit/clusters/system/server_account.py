@@ -166,8 +166,18 @@ def choose_server_folder(preferred: Path, account: ServerAccount) -> Path:
     preferred.parent.mkdir(parents=True, exist_ok=True)
     if account.can_access(preferred.parent):
         return preferred
+    return ensure_var_tmp_folder() / name_fallback(preferred)
+
+
+def name_fallback(preferred: Path) -> str:
+    """Return the name of the folder below /var/tmp that stands in for `preferred`."""
     key = hashlib.sha256(str(preferred).encode()).hexdigest()[:10]
-    return ensure_var_tmp_folder() / f"{preferred.parent.name}-{key}"
+    return f"{preferred.parent.name}-{key}"
+
+
+def is_fallback_folder(folder: Path) -> bool:
+    """Return whether `choose_server_folder` put `folder` below /var/tmp."""
+    return folder.parent.name.startswith("labkit-") and folder.parent.parent == FALLBACK_ROOT.resolve()
 
 
 def ensure_accessible_binaries(binaries: PostgresBinaries, account: ServerAccount) -> PostgresBinaries:

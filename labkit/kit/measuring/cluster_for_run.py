@@ -14,7 +14,7 @@ from labkit._internal.progress import print_notice
 from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.config_files import EXPERIMENT_FILE
-from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.providers.interface import ClusterSpec, ClusterWasMoved
 from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.clusters.providers.startup_checks import TooManyReplicas
 from labkit.clusters.reservation import (
@@ -43,6 +43,7 @@ def lease_cluster(
     if not cluster_provider.declaration.owns_servers:
         yield cluster_provider.up(spec)
         return
+    _prepare_or_forget_if_moved(provider, name)
     was_running = was_started_by_user(name, provider)
     if was_running:
         remove_markers(provider, name, "own")
@@ -64,6 +65,17 @@ def lease_cluster(
             remove_markers(provider, name, "unfinished")
             raise
     remove_markers(provider, name, "unfinished")
+
+
+def _prepare_or_forget_if_moved(provider: ProviderName, name: str) -> None:
+    """Prepare a moved or copied cluster for its start. If that is impossible and only runs have used it, drop it."""
+    try:
+        up_down.prepare_if_moved(name, provider)
+    except ClusterWasMoved:
+        if not read_run_id_marker(provider, name, "own"):
+            raise
+        print_notice(f"Cluster {name} is recreated: its folder was moved or copied, and only labkit runs have used it.")
+        providers.get_provider(provider).down(name, purge=True)
 
 
 def _print_kept_settings(cluster: Cluster) -> None:

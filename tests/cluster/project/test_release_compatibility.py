@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
 import sys
 import tarfile
 from collections.abc import Callable, Iterator, Mapping
@@ -18,8 +17,6 @@ from releases import lists, storing
 import labkit
 from labkit import Run
 from labkit._internal import paths
-from labkit.clusters.providers.embedded import state
-from labkit.clusters.system import server_account
 from labkit.experiments import catalogue
 from labkit.experiments.failover import figures, findings
 
@@ -47,18 +44,10 @@ def test_run_stored_by_an_earlier_release_is_readable(path: Path, tmp_path: Path
 
 
 def unpack(release: Path, clusters: Path) -> None:
-    """Put a stored cluster into a folder of clusters, as if it had been made there."""
+    """Put a stored cluster into a folder of clusters, as a user who moves it would. Its files name the old place."""
     with tarfile.open(release / "cluster.tar.xz") as archive:
         archive.extraction_filter = lambda member, _: member  # as Python before 3.14 does; it is the project's own
         archive.extractall(clusters)
-    home = clusters / storing.CLUSTER
-    recorded = state.read_cluster_state(clusters, storing.CLUSTER)
-    assert recorded is not None
-    for file in [home / "cluster.json", *home.glob("servers/*/data/postgresql.auto.conf")]:
-        text = file.read_text(encoding="utf-8")
-        file.write_text(text.replace(str(recorded.servers), str(home / "servers")), encoding="utf-8")
-    owner = server_account.choose_server_account()
-    subprocess.run(["chown", "-R", f"{owner.uid}:{owner.gid}", *home.glob("servers/*")], check=True)
 
 
 @pytest.fixture

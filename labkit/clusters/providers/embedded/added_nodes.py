@@ -17,12 +17,10 @@ from labkit.clusters.providers.embedded import creation, manual_start, state
 from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, ROLE_CREATION_SETTINGS, EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server, require_embedded_server
-from labkit.clusters.providers.embedded.state import ClusterState, NodeState
+from labkit.clusters.providers.embedded.state import SHARED_DIRECTORIES, ClusterState, NodeState
 from labkit.clusters.system import binaries, local_ports, server_account, server_account_files
 from labkit.errors import BadInput, ClusterError
 
-SHARED_DIRECTORIES = "_directories"
-"""The parent of the folders from `Cluster.directory`, beside the node folders. No node's name begins like this."""
 _RESERVED_NAMES = ("primary", "replica", "replicas", "all", "any", "first", "host", "client", "labkit")
 """Names that mean something else as a load test's target, in a run's samples, or in synchronous_standby_names."""
 

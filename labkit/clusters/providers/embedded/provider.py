@@ -22,7 +22,7 @@ from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node
 from labkit.clusters.providers import config_files, settings_change, startup_checks
-from labkit.clusters.providers.embedded import cpu_quota, creation, low_level_backup, manual_start, state
+from labkit.clusters.providers.embedded import cpu_quota, creation, low_level_backup, manual_start, relocation, state
 from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
@@ -68,7 +68,7 @@ class EmbeddedProvider:
         startup_checks.check_spec(spec)
         private_folders.check_permissions_can_be_set(paths.clusters_folder())
         with startup_checks.guard_startup(paths.clusters_folder(), spec.name, self.lock_deadline_s):
-            recorded = state.read_cluster_state(paths.clusters_folder(), spec.name)
+            recorded = self.adopt_if_moved(spec.name, may_stop_servers=True)
             if recorded is not None and recorded.phase == "creating":
                 self._remove_cluster(recorded)
                 recorded = None
@@ -76,11 +76,15 @@ class EmbeddedProvider:
 
     def find(self, name: str) -> Cluster | None:
         """Return the cluster, running or not; None if it does not exist or its creation was interrupted."""
-        startup_checks.check_spec(ClusterSpec(name))
-        recorded = state.read_cluster_state(paths.clusters_folder(), name)
+        recorded = self.adopt_if_moved(name)
         if recorded is None or recorded.phase == "creating":
             return None
         return self.build_cluster(recorded, [node for node in recorded.nodes if node.ready])
+
+    def adopt_if_moved(self, name: str, *, may_stop_servers: bool = False) -> ClusterState | None:
+        """Return a cluster's state, after updating the files of a moved or copied one. Raises ClusterWasMoved."""
+        startup_checks.check_spec(ClusterSpec(name))
+        return relocation.adopt_if_moved(name, self.build_cluster, may_stop_servers=may_stop_servers)
 
     def list_cluster_names(self) -> list[str]:
         """Return the sorted names of the existing clusters."""
@@ -101,6 +105,8 @@ class EmbeddedProvider:
             if recorded is None:
                 if purge:
                     self._remove_unrecorded_cluster(name)
+            elif recorded.previous_servers:
+                relocation.take_down(recorded, purge=purge or recorded.phase == "creating")
             elif purge or recorded.phase == "creating":
                 # Mark the cluster incomplete, so that the next up or down finishes an interrupted purge.
                 recorded.phase = "creating"
@@ -157,7 +163,7 @@ class EmbeddedProvider:
 
     def read_state(self, name: str) -> ClusterState:
         """Return the content of a cluster's cluster.json. Raises ClusterError if there is no such cluster."""
-        recorded = state.read_cluster_state(paths.clusters_folder(), name)
+        recorded = self.adopt_if_moved(name)
         if recorded is None or recorded.phase == "creating":
             raise ClusterError(f"there is no cluster {name}", remedy=Remedy("up", "creates it", name=name))
         return recorded
@@ -447,6 +453,9 @@ class EmbeddedProvider:
             server.kill_orphaned_backends()
 
     def _remove_cluster(self, recorded: ClusterState) -> None:
+        if recorded.previous_servers:
+            relocation.take_down(recorded, purge=True)
+            return
         server_account_files.kill_processes_and_delete_folder(recorded.servers)
         shutil.rmtree(state.get_cluster_folder(paths.clusters_folder(), recorded.name), ignore_errors=True)
 

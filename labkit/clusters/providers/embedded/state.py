@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import json
+import os
 import secrets
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
 from labkit._internal import files
 from labkit._internal.remedies import Remedy
+from labkit.clusters.system import server_account
 from labkit.errors import ClusterError
 
 T = TypeVar("T")
 SCHEMA_VERSION = 1
+SHARED_DIRECTORIES = "_directories"
+"""The parent of the folders from `Cluster.directory`, beside the node folders. No node's name begins like this."""
+_SERVERS = "servers"
+_CREATING_FOLDER_FILE = "created_in"
+"""A file with the path of the cluster's folder at its creation. It exists if the servers' files are below /var/tmp."""
 
 
 @dataclass
@@ -76,6 +83,8 @@ class ClusterState:
         phase: "creating" while the cluster is being created or purged, and "created" otherwise.
         servers: the parent of all node folders, in a location that the servers' account can access.
         extension: an extension that the cluster's PostgreSQL must have, if any.
+        previous_servers: if the cluster's folder was moved or copied, the `servers` that cluster.json still names.
+            The other paths then point into the present folder; relocation.py updates the servers' own files.
     """
 
     name: str
@@ -87,6 +96,7 @@ class ClusterState:
     settings: dict[str, str] = field(default_factory=dict)
     nodes: list[NodeState] = field(default_factory=list)
     extension: str = ""
+    previous_servers: Path | None = None
 
     @property
     def members(self) -> list[NodeState]:
@@ -109,9 +119,41 @@ def read_cluster_state(clusters: Path, name: str) -> ClusterState | None:
     def parse_cluster_state(content: dict[str, Any]) -> ClusterState:
         nodes = [NodeState(**(node | {"folder": Path(node["folder"])})) for node in content.pop("nodes")]
         servers, binaries = Path(content.pop("servers")), Path(content.pop("binaries"))
-        return ClusterState(**content, servers=servers, binaries=binaries, nodes=nodes)
+        return _derive_paths(ClusterState(**content, servers=servers, binaries=binaries, nodes=nodes), folder)
 
-    return read_versioned_json(get_cluster_folder(clusters, name) / "cluster.json", SCHEMA_VERSION, parse_cluster_state)
+    folder = get_cluster_folder(clusters, name)
+    return read_versioned_json(folder / "cluster.json", SCHEMA_VERSION, parse_cluster_state)
+
+
+def _derive_paths(stored: ClusterState, folder: Path) -> ClusterState:
+    """Return the state of the cluster in `folder`, with no path into the cluster that it was moved or copied from."""
+    if not _belongs_to_another_folder(stored.servers, folder):
+        return stored
+    servers = folder / _SERVERS
+    nodes = [replace(node, folder=servers / node.name) for node in stored.nodes]
+    return replace(stored, name=folder.name, servers=servers, nodes=nodes, previous_servers=stored.servers)
+
+
+def _belongs_to_another_folder(servers: Path, folder: Path) -> bool:
+    """Return whether labkit chose `servers` for a cluster in another folder than `folder`."""
+    if server_account.is_fallback_folder(servers):
+        spellings = folder, folder.resolve(), read_creating_folder(folder)
+        return not any(
+            path and _is_same_folder(path, folder) and servers.name == server_account.name_fallback(path / _SERVERS)
+            for path in spellings
+        )
+    return servers.name == _SERVERS and not _is_same_folder(servers.parent, folder)
+
+
+def _is_same_folder(first: Path, second: Path) -> bool:
+    """Compare two paths, of which one may lead through a symbolic link or a bind mount, or may not exist."""
+    return first == second or (os.path.exists(first) and first.samefile(second))  # noqa: PTH110  never raises
+
+
+def read_creating_folder(folder: Path) -> Path | None:
+    """Return where a cluster's folder was when it put the servers' files below /var/tmp; None if that is unknown."""
+    file = folder / _CREATING_FOLDER_FILE
+    return Path(file.read_text(encoding="utf-8")) if file.exists() else None
 
 
 def read_versioned_json(file: Path, schema: int, parse: Callable[[dict[str, Any]], T]) -> T | None:
@@ -132,6 +174,10 @@ def write_cluster_state(clusters: Path, state: ClusterState) -> None:
     folder = get_cluster_folder(clusters, state.name)
     folder.mkdir(parents=True, exist_ok=True)
     content: dict[str, Any] = {"schema": SCHEMA_VERSION, **asdict(state)}
+    assert content["previous_servers"] is None, "a moved cluster must be adopted first"
+    del content["previous_servers"]
+    if server_account.is_fallback_folder(state.servers) and not read_creating_folder(folder):
+        files.write_atomically(folder / _CREATING_FOLDER_FILE, str(folder))
     for node in content["nodes"]:
         if not node["added"]:
             del node["added"]  # earlier releases reject an unknown key
