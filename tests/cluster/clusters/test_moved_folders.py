@@ -4,6 +4,7 @@ import json
 import os
 import shlex
 import subprocess
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -119,7 +120,7 @@ def test_servers_that_ran_during_a_rename_are_stopped_or_restarted(home, command
         assert_replicates_within(labkit.up("lab"), renamed)
 
 
-def test_copy_has_its_own_archive_tablespace_and_subscription(home):
+def test_copy_has_its_own_archive_tablespace_and_subscription(home, capsys):
     original = up_with_rows(0, settings={"wal_level": "logical", "archive_mode": "on"})
     primary, archive = original.primary(), original.directory("archive")
     primary.configure({"archive_command": f"cp %p {archive}/%f"})
@@ -130,7 +131,10 @@ def test_copy_has_its_own_archive_tablespace_and_subscription(home):
     subscriber.sql(f"CREATE SUBSCRIPTION notes CONNECTION '{primary.conninfo()}' PUBLICATION notes")
     remote = f"host=db.invalid port={primary.port}"
     subscriber.sql(f"CREATE SUBSCRIPTION remote CONNECTION '{remote}' PUBLICATION p WITH (connect = false)")
+    outside = "host=/nonexistent port=5432"  # stands for another cluster on this machine
+    subscriber.sql(f"CREATE SUBSCRIPTION outside CONNECTION '{outside}' PUBLICATION p WITH (connect = false)")
     wait_until(lambda: count(subscriber) == ROWS, 30, "the initial copy")
+    subscriber.sql("ALTER SUBSCRIPTION outside ENABLE")
     labkit.down("lab")
     before = list_files(home / "homework")
 
@@ -140,6 +144,9 @@ def test_copy_has_its_own_archive_tablespace_and_subscription(home):
         wait_until(lambda: count(copy.node("subscriber")) == ROWS + 1, 30, "the copy's subscription")
         stored = copy.node("subscriber").sql("SELECT subconninfo FROM pg_subscription WHERE subname = 'remote'")
         assert stored.iloc[0, 0] == remote
+        enabled = copy.node("subscriber").sql("SELECT subname FROM pg_subscription WHERE subenabled")
+        assert list(enabled["subname"]) == ["notes"]
+        assert "subscriber: subscription outside is disabled" in capsys.readouterr().err
         copy.wait_for_archive()
         assert len(list(copy.directory("archive").iterdir())) > len(list(archive.iterdir()))
         labkit.down("lab", purge=True)
@@ -154,6 +161,17 @@ def test_chosen_ports_stay_after_a_move_and_change_in_a_copy(home):
         assert labkit.up("lab", 0).primary().port != port
     with data_in((home / "homework").rename(home / "renamed")):
         assert count(labkit.up("lab", 0, base_port=port).primary()) == ROWS
+
+
+def test_status_describes_a_moved_cluster_of_another_postgresql_version(home):
+    data = up_with_rows(0).primary().data_directory.relative_to(home / "homework")
+    labkit.down("lab")
+    with data_in((home / "homework").rename(home / "renamed")) as renamed:
+        (renamed / data / "PG_VERSION").write_text("13\n", encoding="utf-8")
+        status = invoke("status")
+        assert status.exit_code == 0
+        assert "PostgreSQL 13" in status.output
+        assert "LABKIT_PG_BIN" in status.output
 
 
 def test_interrupted_adoption_is_repeated(home, monkeypatch):
@@ -235,6 +253,23 @@ def test_data_outside_a_private_folder_belongs_to_its_creator(home, knows_creato
             assert recreated.primary().sql("SELECT to_regclass('notes') IS NULL").iloc[0, 0]
     assert pids(original) == before
     assert count(labkit.up("lab", 0).primary()) == ROWS
+
+
+@pytest.mark.parametrize(
+    ("old", "hosts", "ports"),
+    [
+        ("port=7001", "127.0.0.1", "8001"),
+        ("host=localhost,127.0.0.1 port=7001,7002", "127.0.0.1,127.0.0.1", "8001,8002"),
+        ("host=db.invalid,localhost port=7002", "db.invalid,127.0.0.1", "7002,8002"),
+        ("postgresql://localhost:7001,localhost:5432", "127.0.0.1,localhost", "8001,5432"),
+    ],
+)
+def test_every_node_in_primary_conninfo_gets_its_new_address(tmp_path, old, hosts, ports):
+    nodes = {port: SimpleNamespace(replication_address=("127.0.0.1", port + 1000)) for port in (7001, 7002)}
+    change = stored_locations.LocationChange(tmp_path / "old", tmp_path / "new", nodes)
+    updated = change.update_setting("primary_conninfo", old)
+    assert conninfo_to_dict(updated) == {"host": hosts, "port": ports}
+    assert change.update_setting("primary_conninfo", updated) == updated
 
 
 @pytest.mark.parametrize("old", ["plain", "my hw", "Sam's 100%"])

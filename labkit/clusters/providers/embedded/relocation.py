@@ -59,8 +59,16 @@ def adopt_if_moved(name: str, build_cluster: ClusterBuilder, *, may_stop_servers
                 f"cluster {name} was moved from {_get_previous_folder(recorded)} while its servers ran",
                 remedy=Remedy("up", "restarts them here, with their data", name=name),
             )
-        postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), account)
-        creation.check_matches_spec(recorded, ClusterSpec(name, len(recorded.nodes)), postgres)
+        try:
+            postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), account)
+            creation.check_matches_spec(recorded, ClusterSpec(name, len(recorded.nodes)), postgres)
+        except ClusterError as error:
+            if may_stop_servers:  # a start fails with the same error as for a cluster that was not moved
+                raise
+            # `status` and `down` need no binaries, and carry on after ClusterWasMoved.
+            reason = f"cluster {name} was moved or copied from {_get_previous_folder(recorded)}, and cannot run here"
+            cause = f"{error.node}: {error.reason}" if error.node else error.reason
+            raise ClusterWasMoved(f"{reason}: {cause}", remedy=error.remedies) from error
         _stop_own_processes(recorded)
         with interrupts.defer_interrupts():
             return _adopt(replace(recorded, binaries=postgres.folder, version=postgres.version), account, build_cluster)
@@ -227,7 +235,13 @@ def _adopt(recorded: ClusterState, account: ServerAccount, build_cluster: Cluste
         server.settings = adopted.settings
         with contextlib.suppress(ClusterError):  # the next start reports rejected settings, with its advice
             server.write_settings()  # postgresql.conf may include files from the configs/ of the old project folder
-        stored_locations.update_subscriptions(change, server)
+        for subscription in stored_locations.update_subscriptions(change, server, is_copy=_has_original(recorded)):
+            print_notice(
+                f"{server.state.name}: subscription {subscription} is disabled in this copy. Its publisher is outside "
+                f"cluster {adopted.name}, so it would consume the original's changes. Give it a publisher of its own "
+                "with ALTER SUBSCRIPTION … CONNECTION, and then ENABLE it.",
+                stderr=True,
+            )
     OnDemandRelays(adopted.servers, nodes).remove()
     state.write_cluster_state(paths.clusters_folder(), adopted)
     (folder / _NEW_PORTS_FILE).unlink()

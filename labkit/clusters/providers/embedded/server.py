@@ -434,13 +434,16 @@ class EmbeddedServer:
             raise ClusterError(f"{name} failed (exit {result.returncode})", node=self.state.name, log_tail=output)
         return result.stdout
 
-    def run_single_user(self, statement: str) -> None:
-        """Run a one-line statement in a stopped primary with `postgres --single`. Raises ClusterError."""
+    def run_single_user(self, statements: str) -> str:
+        """Run one statement per line in a stopped primary with `postgres --single`, and return the output.
+
+        Raises ClusterError.
+        """
         options = ["-c", "exit_on_error=on", "-c", "synchronous_commit=local"]  # no replica can connect
         command = [str(self.binaries / "postgres"), "--single", *self._build_config_arguments(), *options, "template1"]
         result = subprocess.run(
             **self.account.subprocess_arguments(command),
-            input=statement,
+            input=statements,
             cwd=self.state.folder,
             env=processes.build_server_environment(),
             capture_output=True,
@@ -450,6 +453,7 @@ class EmbeddedServer:
         )
         if result.returncode:
             raise ClusterError("the server failed in single-user mode", node=self.state.name, log_tail=result.stderr)
+        return result.stdout
 
     def read_setting(self, name: str) -> str:
         """Read a setting from the configuration files. Raises ClusterError on failure or without a data directory."""

@@ -25,6 +25,10 @@ _SERVERS_FROM_DATA_DIRECTORY = "../.."
 _LOCAL_HOSTS = ("127.", "localhost", "/")
 _REMOTE_HOST = r"(\mhost(addr)?\s*=\s*'?|^postgres(ql)?://[^/]*@)(?!127\.|localhost)\w"
 """A PostgreSQL regular expression that matches `host=db.example` and such a URI, but not `host='localhost'`."""
+_BEFORE_PORT = r"(port\s*=\s*'?|[:,])"
+"""Matches the text before the port in `port=20001`, `port='20001'`, `port=5432,20001` and `127.0.0.1:20001`."""
+_RETURNED_NAME = re.compile(r'1: subname = "(.*)"\t')
+"""Matches a row that `postgres --single` prints, such as `1: subname = "notes"`, followed by a tab."""
 
 
 @dataclass(frozen=True)
@@ -66,11 +70,24 @@ class LocationChange:
         except (ProgrammingError, UnicodeError):  # PostgreSQL cannot connect with this value either
             return conninfo
         updated = {name: self.replace_path(value) for name, value in keywords.items()}
-        host, port = keywords.get("hostaddr") or keywords.get("host") or "localhost", keywords.get("port", "")
-        if host.startswith(_LOCAL_HOSTS) and port.isdecimal() and (upstream := self.nodes_by_old_port.get(int(port))):
+        hosts = (keywords.get("hostaddr") or keywords.get("host", "")).split(",")
+        ports = keywords.get("port", "").split(",")
+        if len(ports) == 1:  # libpq uses a single port for every host
+            ports *= len(hosts)
+        old_addresses = list(zip(hosts, ports, strict=False))
+        if (addresses := [self._update_address(*address) for address in old_addresses]) != old_addresses:
             updated.pop("hostaddr", None)
-            updated["host"], updated["port"] = map(str, upstream.replication_address)
+            updated["host"] = ",".join(host for host, _ in addresses)
+            updated["port"] = ",".join(port for _, port in addresses)
         return conninfo if updated == keywords else make_conninfo("", **updated)
+
+    def _update_address(self, host: str, port: str) -> tuple[str, str]:
+        """Return the new replication address if a node had this host and port, and otherwise the same address."""
+        is_local = not host or host.startswith(_LOCAL_HOSTS)
+        if is_local and port.isdecimal() and (upstream := self.nodes_by_old_port.get(int(port))):
+            new_host, new_port = upstream.replication_address
+            return new_host, str(new_port)
+        return host, port
 
     def _update_command(self, command: str) -> str:
         """Replace the old folder in a shell command, however the command quotes it.
@@ -126,8 +143,11 @@ def update_saved_configuration(change: LocationChange, file: Path, account: Serv
         _rewrite(file, json.dumps(update(json.loads(_read(file)))), account)
 
 
-def update_subscriptions(change: LocationChange, server: EmbeddedServer) -> None:
+def update_subscriptions(change: LocationChange, server: EmbeddedServer, *, is_copy: bool) -> list[str]:
     """Point a stopped server's subscriptions at the new ports of their publishers. Raises ClusterError.
+
+    In a copy, disable the subscriptions to publishers outside the cluster, and return their names: each shares its
+    replication slot with the original's subscription, which would never receive the changes that the copy consumes.
 
     This uses single-user mode. After a normal start, the apply workers would connect to the old ports at once, and
     consume the changes in the slots of the cluster that was copied. A replica receives the update through the WAL.
@@ -135,14 +155,20 @@ def update_subscriptions(change: LocationChange, server: EmbeddedServer) -> None
     ports = {old: node.port for old, node in change.nodes_by_old_port.items() if old != node.port}
     may_subscribe = server.starts_as_primary and server.has_run and server.read_file(PG_SUBSCRIPTION_FILE, 0, 1)
     if not may_subscribe or (server.data_directory / "recovery.signal").exists():
-        return
+        return []
     old_folder, new_folder = (f"{folder}/" for folder in (change.old_servers, change.new_servers))
     conninfo = sql.SQL("replace(subconninfo, {}, {})").format(old_folder, new_folder)
     for old, new in ports.items():
-        # Matches `port=20001`, `port='20001'` and `127.0.0.1:20001`.
-        conninfo = sql.SQL("regexp_replace({}, {}, {})").format(conninfo, rf"(port\s*=\s*'?|:){old}\M", rf"\1{new}")
-    statement = sql.SQL("UPDATE pg_subscription SET subconninfo = {} WHERE subconninfo !~ {}\n")
-    server.run_single_user(statement.format(conninfo, _REMOTE_HOST).as_string())
+        conninfo = sql.SQL("regexp_replace({}, {}, {})").format(conninfo, rf"{_BEFORE_PORT}{old}\M", rf"\1{new}")
+    repoint = sql.SQL("UPDATE pg_subscription SET subconninfo = {} WHERE subconninfo !~ {}\n")
+    statements = repoint.format(conninfo, _REMOTE_HOST)
+    if is_copy:
+        own_ports = "|".join(str(node.port) for node in change.nodes_by_old_port.values())
+        statements += sql.SQL(
+            "UPDATE pg_subscription SET subenabled = false "
+            "WHERE subenabled AND (subconninfo ~ {} OR subconninfo !~ {}) RETURNING subname\n"
+        ).format(_REMOTE_HOST, rf"{_BEFORE_PORT}({own_ports})\M")
+    return _RETURNED_NAME.findall(server.run_single_user(statements.as_string()))
 
 
 def _list_files(folders: Sequence[Path]) -> Iterator[Path]:
