@@ -441,7 +441,7 @@ class EmbeddedServer:
         """
         options = ["-c", "exit_on_error=on", "-c", "synchronous_commit=local"]  # no replica can connect
         command = [str(self.binaries / "postgres"), "--single", *self._build_config_arguments(), *options, "template1"]
-        result = subprocess.run(
+        result: subprocess.CompletedProcess[str] = subprocess.run(
             **self.account.subprocess_arguments(command),
             input=statements,
             cwd=self.state.folder,
