@@ -19,7 +19,7 @@ from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import DATABASE, ROLE_NAMES, Node, User, explain_why_not_following_primary
 from labkit.clusters.providers import startup_checks
-from labkit.clusters.providers.embedded import added_nodes, node_removal, state
+from labkit.clusters.providers.embedded import node_removal, state
 from labkit.clusters.providers.embedded.network import check_is_member
 from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server
@@ -187,7 +187,7 @@ class TemporaryCluster(Cluster):
         log.info("taking a snapshot of cluster %s", self.name)
         running = [node for node in self.nodes if node.control.running()]
         try:
-            snapshot = _snapshot_servers(self, self._snapshots, self._folder / added_nodes.SHARED_DIRECTORIES)
+            snapshot = _snapshot_servers(self, self._snapshots, self._folder / state.SHARED_DIRECTORIES)
             self._saved_nodes[snapshot] = _SavedNodes(list(self.nodes), running, self._links.routes)
         finally:
             _start_servers(self, running)
