@@ -18,8 +18,8 @@ from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import compare as comparison_statistics
 from labkit.analysis.statistics import intervals
-from labkit.analysis.statistics.compare import METRICS, explain_duplicate_run
-from labkit.analysis.statistics.run_pairing import RowKey, RowPair, RunRow, pair_rows
+from labkit.analysis.statistics.compare import METRICS
+from labkit.analysis.statistics.run_pairing import RowKey, RowPair, RunRow, explain_duplicate_run, pair_rows
 from labkit.errors import BadInput
 from labkit.experiments.run_analysis_methods import describe_lost_rows
 from labkit.results.checkers import completeness
@@ -100,8 +100,8 @@ def compare(
         n: int, the number of repetitions in the baseline or the candidate, whichever has fewer.
 
     If both have three or more runs with a row's number of users, the unit is "run" and the limits are a 95 % confidence
-    interval. With fewer, the unit is "round" (a round, a batch of turns or a trial), and a warning says that the limits
-    exclude the noise between runs.
+    interval, which does not pair the runs; `tables.side_by_side(paired=True)` does. With fewer, the unit is
+    "round" (a round, a batch of turns or a trial), and a warning says that the limits exclude the noise between runs.
 
     The limits are -1 and inf, so that an assertion on them fails, in three cases: n is below three; a value is 0; or
     the unit is "round" and other programs used CPU during a run.

@@ -37,8 +37,13 @@ class RunRow(Generic[T]):
     @property
     def vus(self) -> float:
         """The configured number of virtual users; 0 if the load has none, as at a fixed rate."""
-        users = self.key.step or self.run.parameters.get("vus")
-        return float(users) if isinstance(users, int | float) else 0.0
+        return float(self.key.step) or get_configured_users(self.run)
+
+
+def get_configured_users(run: Run) -> float:
+    """Return a run's parameter `vus`; 0 if it has no single number of users."""
+    users = run.parameters.get("vus")
+    return float(users) if isinstance(users, int | float) else 0.0
 
 
 @dataclass(frozen=True)
@@ -154,3 +159,16 @@ def _split_by_users(pair: RowPair[T]) -> list[RowPair[T]]:
     if not mixes_users or would_lose_match:
         return [pair]
     return [RowPair(pair.key, before.get(vus, []), after.get(vus, []), is_split=True) for vus in sorted(before | after)]
+
+
+def explain_duplicate_run(one: Run, other: Run) -> str | None:
+    """Return an error message if both arguments are the same run, else None.
+
+    A copy in another directory counts as the same run. It is recognised by its start time or its table digests.
+    """
+    if one.path == other.path:
+        return f"{one.id} is named twice; a run cannot differ from itself"
+    same = one.record.epoch == other.record.epoch or (one.record.digests and one.record.digests == other.record.digests)
+    if not same:
+        return None
+    return f"{one.path} and {other.path} are copies of one run, begun at {one.record.epoch.utc}; name one of them"

@@ -18,7 +18,7 @@ from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, SideBySide
 from labkit.analysis.frames.host_cpu import summarize_cpu_interference
 from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.statistics import compare
+from labkit.analysis.statistics import compare, server_differences
 from labkit.analysis.statistics.compare import MIN_SAMPLES_FOR_INTERVAL, RunGroup
 from labkit.analysis.summaries import caveats, client_bound_throughput, paired_changes, stale_replicas
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
@@ -308,7 +308,7 @@ def _warn_about_confounders(a: RunGroup, b: RunGroup) -> list[Caveat]:
         phrase = f"Runs within A or B differ in {_list_names(mixed)}: they are not repetitions"
         warnings.append(Caveat(phrase=phrase, tag="mixed side"))
     if len(differing := _list_differing_parameters(a, b)) > 1:
-        things = "things" if compare.list_server_differences(a, b) else "parameters"
+        things = "things" if server_differences.list_server_differences(a, b) else "parameters"
         phrase = f"{len(differing)} {things} differ: any of them may be the cause of a difference"
         warnings.append(Caveat(phrase=phrase, tag=f"{len(differing)} things differ"))
     return warnings
@@ -355,7 +355,7 @@ def _describe_parameter_differences(a: RunGroup, b: RunGroup) -> FollowUp:
         is_noted = all(run.record.label or run.record.note for run in (*a, *b))
         hint = "" if is_noted else " Add a label or a note to record the change."
         no_difference = f"Imported runs record no settings.{hint}"
-    elif compare.have_server_details([*a, *b]):
+    elif server_differences.have_server_details([*a, *b]):
         no_difference = (
             "No parameter differs, nor any setting or index that labkit records. The data or machine may differ."
         )
@@ -372,7 +372,8 @@ def _describe_run_counts(a: RunGroup, b: RunGroup) -> str:
 
 def _build_precision_follow_up(a: RunGroup, b: RunGroup) -> FollowUp:
     if _has_enough_runs(a, b):
-        text = f"{_describe_run_counts(a, b)}. Each run is one value, so the intervals include the noise between runs."
+        counts = _describe_run_counts(a, b)
+        text = f"{counts}, not paired. Each run is one value, so the intervals include the noise between runs."
         return FollowUp(question="How sure is this?", answer=text)
     needed = f"{MIN_SAMPLES_FOR_INTERVAL} runs of each"
     text = f"Even runs with the same parameters differ. Estimating that noise takes {needed}."
