@@ -7,7 +7,7 @@ import functools
 import os
 import re
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 from typing import Any
@@ -53,6 +53,10 @@ INLINE_SCRIPT_NAME = "script"
 Runs are compared by workload name, so a fixed name lets the user compare two versions of a script.
 """
 _NOT_OPTIONS = ("run_id", "keep_cluster", "locale", "fail_if", "script")
+_SEVERAL_WORKLOADS = (
+    "workload: only HTTP requests can be mixed in a list; to run two workloads at once, start one with "
+    "`labkit.background_load`, and call `labkit.load_test` inside its with-block"
+)
 _FROM_ARGUMENTS = ("provider", "cluster", "replicas", "users", "workload", "on")
 
 WorkloadArgument = str | os.PathLike[str] | ApiRequest | Sequence[ApiRequest]
@@ -236,6 +240,9 @@ def validate_load_test(
         values |= {"workload": names.API, "url": api.origin.url}
         targets = {names.API: [node for node in cluster.member_nodes if roles[node.name]]}
     else:
+        if isinstance(workload, Collection) and not isinstance(workload, str):
+            problems.append(_SEVERAL_WORKLOADS)
+            workload = "SELECT 1"  # stands in, so that the other arguments are checked too
         values |= _convert_workload_to_options(workload)
         targets = _resolve_targets(cluster, roles, on, problems)
     problems += _list_unsupported_combinations(values, targets, roles, executor, in_background=in_background)
@@ -301,7 +308,8 @@ def _convert_to_plain_value(value: Any) -> Any:
 def _convert_workload_to_options(workload: object) -> dict[str, Any]:
     if isinstance(workload, str) and is_script_text(workload):
         return {"workload": INLINE_SCRIPT_NAME, "script": workload}
-    return {"workload": _convert_to_plain_value(workload) or repr(workload)}
+    value = _convert_to_plain_value(workload)
+    return {"workload": value if value and isinstance(value, str) else repr(workload)}
 
 
 def _find_seeded_users(cluster: Cluster, node: Node) -> SeedingStats | None:

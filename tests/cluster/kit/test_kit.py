@@ -83,6 +83,8 @@ def test_all_bad_arguments_are_reported_before_anything_starts(cluster):
         ("insert", {"processes": 2}, "processes"),
         ("SELCT 1", {}, "syntax error"),
         ("get-user@9,simple-update", {}, "background_load"),
+        (["get-user", "insert"], {}, "background_load"),
+        (("SELECT 1", "SELECT 2"), {"on": "pg9"}, "background_load(?s:.*)pg9"),
         ("SELECT 1", {"connections": 1000}, "max_connections"),
         ("SELECT 1", {"on": {}}, "no target"),
     ):
