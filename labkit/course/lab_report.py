@@ -6,21 +6,18 @@ import datetime as dt
 from collections.abc import Mapping, Sequence
 
 from labkit._internal import distribution
-from labkit._internal.number_formatting import format_gib, format_min_to_max, format_percent, format_quantity
+from labkit._internal.number_formatting import format_gib, format_quantity
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
-from labkit.analysis.formatting import describe_validity_problems
-from labkit.analysis.frames.host_cpu import summarize_cpu_interference
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS
-from labkit.analysis.summaries.caveats import SHARED_CPU_TAG
 from labkit.analysis.summaries.html import render_inline_code
+from labkit.analysis.summaries.run_warnings import group_warnings
 from labkit.clusters import host_info
 from labkit.clusters.cluster import Cluster
 from labkit.results.schema.answer import PAUSED_REPLAY_TAG, STALE_REPLICA_TAG
 from labkit.results.store import Run
 
 _MAX_FINDING_SENTENCES = 4
-_MAX_LISTED_RUNS = 3
 _PROVIDERS = {
     "embedded": "embedded (processes on this machine)",
     "docker": "docker (a container for each server)",
@@ -91,34 +88,9 @@ def _format_parameter(value: object) -> str:
 
 def build_warnings(runs: Mapping[str, Run], general: Sequence[str] = ()) -> list[CellOutput]:
     """Render the `general` warnings, and each warning of the runs once, with their names. Empty without warnings."""
-    names_by_warning: dict[str, list[str]] = {}
-    for name, run in runs.items():
-        for warning in _list_warnings(run, list(runs.values())):
-            names_by_warning.setdefault(warning, []).append(name)
     items = [tag("li", warning) for warning in general]
     items += [
-        tag("li", tag("b", f"{_name_runs(names, len(runs))}:"), " ", render_inline_code(warning))
-        for warning, names in names_by_warning.items()
+        tag("li", tag("b", f"{warning.runs}:"), " ", render_inline_code(warning.text), data_warning=warning.key)
+        for warning in group_warnings(runs)
     ]
     return [build_html_output(tag("h2", "Warnings"), tag("ul", items))] if items else []
-
-
-def _name_runs(names: Sequence[str], total: int) -> str:
-    return "All runs" if len(names) == total > _MAX_LISTED_RUNS else "; ".join(names)
-
-
-def _list_warnings(run: Run, all_runs: Sequence[Run]) -> list[str]:
-    """List a run's warnings. The one about other programs has the figures of all runs, so that it appears once."""
-    answer = run.answer
-    warnings = [
-        _describe_shared_cpu(all_runs) if warning.tag == SHARED_CPU_TAG else f"{warning.phrase}."
-        for warning in answer.doubts
-    ]
-    return [*describe_validity_problems(answer.problems), *warnings]
-
-
-def _describe_shared_cpu(runs: Sequence[Run]) -> str:
-    disturbed, totals, usages = zip(*filter(None, map(summarize_cpu_interference, runs)), strict=True)
-    shares = format_min_to_max((usage.external_cores / usage.cores for usage in usages), format_percent)
-    when = f"in {sum(disturbed)} of {format_quantity(sum(totals), 'measurement')}"
-    return f"Other programs or virtual machines used {shares} of the CPU {when}: times and rates may be off."

@@ -18,8 +18,9 @@ from labkit.analysis.charts.markup import TONES, SideBySideCharts, Tone
 from labkit.analysis.frames import compared_loads, disturbed_blocks
 from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.measured_blocks import list_result_blocks
-from labkit.analysis.report.side_by_side_table import estimate_interval, format_usage
+from labkit.analysis.report.side_by_side_table import format_usage
 from labkit.analysis.summaries import paired_changes
+from labkit.analysis.summaries.load_comparison import estimate_change
 from labkit.analysis.summaries.read_load_summary import describe_load
 from labkit.course.lab_report import name_unreliable_runs
 from labkit.experiments.read_scaling import opening
@@ -89,7 +90,7 @@ def chart_loads(loads_by_query: Mapping[str, Sequence[ComparedLoad]]) -> Chart:
             label, p99 = f"{query}, {load.heading}", f"p99 {format_number(load.request_figures['p99_ms'])}"
             throughput.append(_build_bar(label, tone, loads[0], load, "requests_per_s"))
             latency.append(replace(_build_bar(label, tone, loads[0], load, "p50_ms"), small=p99))
-    runs = [each.run for loads in loads_by_query.values() for load in loads for each in load.repetitions or [load]]
+    runs = [run for loads in loads_by_query.values() for load in loads for run in load.runs]
     setup = ", ".join(dict.fromkeys(map(describe_load, runs)))
     if any(map(disturbed_blocks, runs)):
         setup += "; disturbed, see warnings"
@@ -101,10 +102,11 @@ def chart_loads(loads_by_query: Mapping[str, Sequence[ComparedLoad]]) -> Chart:
 
 
 def _build_bar(label: str, tone: Tone, baseline: ComparedLoad, load: ComparedLoad, metric: str) -> Bar:
-    before, value = baseline.request_figures[metric], load.request_figures[metric]
-    if load is baseline or not before > 0:
-        return Bar(label, value, tone=tone)
-    bar = Bar(label, value, small=format_relative_change(value / before - 1), tone=tone)
-    if interval := estimate_interval(baseline, load, metric):
-        return replace(bar, low=before * (1 + interval[0]), high=before * (1 + interval[1]))
+    if load is baseline or not baseline.request_figures[metric] > 0:
+        return Bar(label, load.request_figures[metric], tone=tone)
+    change = estimate_change(baseline, load, metric)
+    bar = Bar(label, change.after, small=format_relative_change(change.relative), tone=tone)
+    if change.interval:
+        low, high = (change.before * (1 + limit) for limit in change.interval)
+        return replace(bar, low=low, high=high)
     return bar

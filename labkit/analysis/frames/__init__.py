@@ -33,9 +33,9 @@ second count the successful responses that arrived in that part.
 
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.block_timeline import faults
-from labkit.analysis.frames.compared_loads import side_by_side
 from labkit.analysis.frames.host_cpu import disturbances, disturbed_blocks, host_cpu, unaccounted, uneven_speed
 from labkit.analysis.frames.interleaved_time_slices import interleaved
+from labkit.analysis.frames.load_groups import side_by_side
 from labkit.analysis.frames.node_time_series import by_node
 from labkit.analysis.frames.reference_report import reference
 from labkit.analysis.frames.request_stats import ecdf, errors, headline, is_open, per_second, rounds, scripts

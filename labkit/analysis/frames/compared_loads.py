@@ -1,9 +1,8 @@
-"""The request figures and the nodes' resource usage of several arms or runs, as numbers side by side."""
+"""The request figures and the nodes' resource usage of one workload and arm, in one run or in repetitions."""
 
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -13,10 +12,14 @@ import pandas as pd
 
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames import node_time_series, request_stats, request_table, solo_readings
-from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm, has_only_samples
-from labkit.analysis.frames.row_helpers import filter_rows, group_by
-from labkit.errors import BadInput
-from labkit.results.checkers import completeness
+from labkit.analysis.frames.measured_blocks import (
+    MeasuredBlock,
+    group_blocks_by_workload_and_arm,
+    has_only_samples,
+    list_result_blocks,
+)
+from labkit.analysis.frames.row_helpers import filter_rows
+from labkit.analysis.statistics import intervals, run_pairing
 from labkit.results.run_selection import RunReference, open_run
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
@@ -25,8 +28,7 @@ TitledRuns = RunReference | Sequence[RunReference] | Mapping[Any, RunReference]
 
 NO_NODE = ""
 """The `node` of a figure that describes the requests."""
-_REQUEST_METRICS = ["requests_per_s", "p50_ms", "p90_ms", "p99_ms", "errors"]
-_KEY_COLUMNS = ["workload", "node", "metric"]
+REQUEST_METRICS = ["requests_per_s", "p50_ms", "p90_ms", "p99_ms", "errors"]
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,27 @@ class ComparedLoad:
     heading: str
     repetitions: Sequence[ComparedLoad] = ()
     """The loads of the single runs, if this one pools several; `run` is then the first."""
+    is_paired: bool = False
+    """Whether each repetition was measured next to the one at the same position in the compared loads."""
+
+    @property
+    def single_loads(self) -> Sequence[ComparedLoad]:
+        return self.repetitions or [self]
+
+    @property
+    def runs(self) -> list[Run]:
+        return [load.run for load in self.single_loads]
+
+    @property
+    def vus(self) -> float:
+        """The configured number of virtual users; 0 if the load has none."""
+        return run_pairing.get_configured_users(self.run)
+
+    def list_blocks(self) -> list[LoadBlock]:
+        """List the blocks behind the figures. One HTTP request of a mix gets those of the whole mix."""
+        with_loads = [run for run in self.runs if _has_load_blocks(run)]
+        blocks = [block for run in with_loads for block in list_result_blocks(run) if block.arm == self.arm]
+        return [block for block in blocks if block.workload == self.workload] or blocks
 
     @cached_property
     def samples(self) -> pd.DataFrame:
@@ -66,38 +89,17 @@ class ComparedLoad:
         return set(self.samples.loc[self.samples["node"] == node, "role"])
 
     def find_solo_reading(self, node: str, metric: str) -> float | None:
-        return solo_readings.list_solo_readings(self.run, metric).get((self.workload, self.arm, node))
+        """Return the reading that was taken while only this arm was connected, as the mean of the repetitions."""
+        key = self.workload, self.arm, node
+        by_run = [solo_readings.list_solo_readings(run, metric) for run in self.runs]
+        readings = [of_run[key] for of_run in by_run if key in of_run]
+        return sum(readings) / len(readings) if readings else None
 
     def is_shared_with_other_arms(self, node: str, metric: str) -> bool:
         """Return whether a figure includes the idle connections of the other arms, and so cannot differ from theirs."""
         if metric not in solo_readings.SOLO_METRICS or self.find_solo_reading(node, metric) is not None:
             return False
         return solo_readings.was_measured_in_turns(self.run, self.workload)
-
-
-def side_by_side(runs: TitledRuns) -> pd.DataFrame:
-    """Return throughput, latency, errors and each node's resource usage, with a column for each arm or title.
-
-        labkit.frames.side_by_side({"before": before, "after": after}).query("metric == 'cpu_percent'")
-
-    `runs` is a dict of titles and runs, a list of runs, or one run. Run names also work. The columns are:
-
-    - workload (str). Each HTTP request of a mix also has rows of its own, without resources.
-    - node (str): the primary first, then the other servers and containers; "" for the figures of the requests.
-    - metric (str): a column of `run.table()` or `run.resources()`.
-    - one column (float) for each arm or title; NaN if the figure was not measured.
-
-    A node's figure is the mean of its rows in `run.resources()`. In a comparison in turns, memory_bytes and connections
-    are instead read once for each arm, while only that arm is connected. Raises BadInput if a run has no load.
-    """
-    rows = []
-    for workload, loads in group_loads_by_workload(runs).items():
-        keys = [(NO_NODE, metric) for metric in _REQUEST_METRICS]
-        keys += [(node, metric) for node in list_nodes(loads) for metric in node_time_series.NODE_METRICS]
-        for node, metric in keys:
-            figures = {load.column: load.read_figure(node, metric) for load in loads}
-            rows.append({"workload": workload, "node": node, "metric": metric, **figures})
-    return pd.DataFrame(rows)
 
 
 def open_titled_runs(runs: TitledRuns) -> list[tuple[str, Run]]:
@@ -108,47 +110,45 @@ def open_titled_runs(runs: TitledRuns) -> list[tuple[str, Run]]:
     return [(run.label, run) for run in map(open_run, references)]
 
 
-def group_loads_by_workload(runs: TitledRuns) -> dict[str, list[ComparedLoad]]:
-    """Return the loads that belong side by side, the baseline first. Raises BadInput."""
-    titled = open_titled_runs(runs)
-    loads, problems = [], [] if titled else ["runs: no run was given"]
-    for title, run in titled:
-        if no_results := completeness.make_no_results_error(run):
-            problems.append(f"runs: {no_results.reason}")
-        elif loads_of_run := list_loads(run):
-            loads += _apply_title(loads_of_run, title, is_only_run=len(titled) == 1)
-        else:
-            problems.append(f"runs: {run.id} has no load: {request_table.explain_missing_requests(run)}")
-    if problems:
-        raise BadInput(problems, subject="arguments")
-    groups = group_by(loads, lambda load: load.workload)
-    if len({load.column for load in loads}) == len(loads) == len(groups):
-        groups = {" / ".join(groups): loads}  # such as a query before and after it was rewritten
-    return {workload: _number_repeated_columns(group) for workload, group in groups.items()}
-
-
 def list_loads(run: Run) -> list[ComparedLoad]:
     """List a run's workloads on each arm, followed by the single requests of an HTTP mix."""
-    figures = _tabulate_request_figures(run).reindex(columns=["workload", "arm", *_REQUEST_METRICS])
+    figures = _tabulate_request_figures(run).reindex(columns=["workload", "arm", *REQUEST_METRICS])
     return [
         ComparedLoad(
-            run, workload, arm, dict(zip(_REQUEST_METRICS, map(float, values), strict=True)), arm, arm_label(arm)
+            run, workload, arm, dict(zip(REQUEST_METRICS, map(float, values), strict=True)), arm, arm_label(arm)
         )
         for workload, arm, *values in figures.drop_duplicates(["workload", "arm"]).itertuples(index=False)
     ]
 
 
-def pool_runs(runs: Sequence[Run], title: str) -> ComparedLoad:
-    """Pool the requests and the samples of repeated load tests, which each have one workload and one arm."""
-    loads = [list_loads(run)[0] for run in runs]
-    blocks = [block for run in runs for _, _, of_arm in group_blocks_by_workload_and_arm(run) for block in of_arm]
-    pooled = request_stats.compute_request_stats(blocks)
-    figures = {metric: float(pooled[metric]) for metric in _REQUEST_METRICS}
-    return replace(loads[0], request_figures=figures, column=title, heading=title, repetitions=loads)
+def pool_loads(loads: Sequence[ComparedLoad], *, paired: bool) -> ComparedLoad:
+    """Pool repeated loads: all their requests if they are `paired`, or else the geometric means of their figures."""
+    if len(loads) == 1:
+        return loads[0]
+    values = {metric: [load.request_figures[metric] for load in loads] for metric in REQUEST_METRICS}
+    figures = {metric: intervals.geometric_mean(of_runs) for metric, of_runs in values.items()}
+    if paired:
+        figures["errors"] = sum(values["errors"])
+        blocks = [_find_measured_blocks(load) for load in loads]
+        if all(blocks):  # one request of a mix, or a failover, has only its figures
+            pooled = request_stats.compute_request_stats([block for of_run in blocks for block in of_run])
+            figures = {metric: float(pooled[metric]) for metric in REQUEST_METRICS}
+    return replace(loads[0], request_figures=figures, repetitions=loads, is_paired=paired)
+
+
+def _find_measured_blocks(load: ComparedLoad) -> Sequence[MeasuredBlock]:
+    if not _has_load_blocks(load.run):
+        return []
+    groups = group_blocks_by_workload_and_arm(load.run)
+    return next((blocks for workload, arm, blocks in groups if (workload, arm) == (load.workload, load.arm)), [])
+
+
+def _has_load_blocks(run: Run) -> bool:
+    return any(isinstance(block, LoadBlock) for block in run.blocks) and not has_only_samples(run)
 
 
 def _tabulate_request_figures(run: Run) -> pd.DataFrame:
-    if any(isinstance(block, LoadBlock) for block in run.blocks) and not has_only_samples(run):
+    if _has_load_blocks(run):
         return pd.concat([request_stats.headline(run), request_stats.tabulate_by_request_name(run)])
     loads = node_time_series.per_second(run)[["workload", "arm"]].drop_duplicates()
     if loads.empty or has_only_samples(run):
@@ -173,24 +173,3 @@ def list_nodes(loads: Sequence[ComparedLoad]) -> list[str]:
 def find_primary(run: Run) -> str | None:
     """Return the name of the node that was the primary when the run began."""
     return next((node.name for node in run.record.nodes if node.role == "primary"), None)
-
-
-def _apply_title(loads: list[ComparedLoad], title: str, *, is_only_run: bool) -> list[ComparedLoad]:
-    """Name a run's loads by its title. Several arms keep their names, after the title if that adds anything."""
-    if not title:
-        return loads
-    if len({load.arm for load in loads}) == 1:
-        return [replace(load, column=title, heading=title) for load in loads]
-    if is_only_run or all(load.workload == title for load in loads):
-        return loads
-    return [replace(load, column=f"{title}: {load.column}", heading=f"{title}: {load.heading}") for load in loads]
-
-
-def _number_repeated_columns(loads: Sequence[ComparedLoad]) -> list[ComparedLoad]:
-    """Append ` #2` and so on to a name that is taken, as for two unlabelled runs on the same target."""
-    uses, numbered = Counter([*_KEY_COLUMNS, "change"]), []
-    for load in loads:
-        uses[load.heading] += 1
-        suffix = f" #{uses[load.heading]}" if uses[load.heading] > 1 else ""
-        numbered.append(replace(load, column=load.column + suffix, heading=load.heading + suffix))
-    return numbered

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import pandas as pd
@@ -14,28 +15,27 @@ from labkit._internal.number_formatting import (
     MIB,
     UNKNOWN,
     format_change_interval,
+    format_min_to_max,
     format_number,
     format_relative_change,
     join_with_and,
 )
 from labkit.analysis import frames
-from labkit.analysis.charts.markup import tag
-from labkit.analysis.formatting import UntruncatedTable
 from labkit.analysis.frames import compared_loads, containers, metric_series, node_roles, request_table, solo_readings
-from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad, TitledRuns
+from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
+from labkit.analysis.frames.load_groups import LoadGroup, RunsByTitle
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.metric_definitions import METRICS
+from labkit.analysis.report.table_with_notes import TableWithNotes
 from labkit.analysis.statistics import compare
-from labkit.analysis.statistics.intervals import pooled_ratio
-from labkit.analysis.summaries.html import render_inline_code
-from labkit.results.schema import FailoverBlockBase, LoadBlock
+from labkit.analysis.summaries.load_comparison import Change, LoadComparison, estimate_change
+from labkit.results.schema import FailoverBlockBase
 from labkit.results.store import Run
 
 _NOT_MEASURED = "not measured"
 _SMALLEST_SHOWN = 0.01
 _DEFINITIONS = {metric.wide: metric for metric in METRICS if metric.wide}
 _LOAD_NOTE = "Load is the mean number of a node's tasks that were running or waiting for a core."
-_LEFT, _RIGHT = "text-align: left", "text-align: right"
 
 
 @dataclass(frozen=True)
@@ -81,39 +81,6 @@ def format_usage(value: float) -> str:
     return f"< {_SMALLEST_SHOWN}" if 0 < value < _SMALLEST_SHOWN else format_number(value)
 
 
-class _TableWithNotes(UntruncatedTable):
-    """A table that is displayed in one part per workload, followed by `attrs["notes"]`."""
-
-    @property
-    def _constructor(self) -> type[pd.DataFrame]:
-        return UntruncatedTable  # A derived frame may have any index.
-
-    def __repr__(self) -> str:
-        return "\n".join([self.to_string(), "", *self.attrs["notes"]]).rstrip()
-
-    def _repr_html_(self) -> str:
-        if self.index.nlevels != 3:  # The index was changed in place.
-            return super()._repr_html_()
-        parts = [_render_workload(str(name), rows) for name, rows in self.groupby(level=0, sort=False)]
-        notes = tag("p", tag("small", render_inline_code(" ".join(self.attrs["notes"]))))
-        # Without the last two classes, a notebook typesets the text between two dollar signs as a formula.
-        return str(tag("div.side-by-side.tex2jax_ignore.mathjax_ignore", parts, notes))
-
-
-def _render_workload(workload: str, table: pd.DataFrame) -> Markup:
-    """Render each node's name as a row above its figures. As a column, it would make the table too wide for a phone."""
-    table = table.loc[:, (table != "").any()]
-    rows = []
-    for subject, figures in table.groupby(level=1, sort=False):
-        rows.append(tag("tr", tag("th", tag("b", str(subject)), style=_LEFT), [tag("td") for _ in table.columns]))
-        for (_, _, label), *cells in figures.itertuples():
-            rows.append(
-                tag("tr", tag("td", label, style=_LEFT), [tag("td", str(cell), style=_RIGHT) for cell in cells])
-            )
-    header = tag("tr", tag("th", workload, style=_LEFT), [tag("th", str(name), style=_RIGHT) for name in table.columns])
-    return tag("table", tag("thead", header), tag("tbody", rows))
-
-
 @dataclass(frozen=True)
 class _Row:
     """One metric of one node, or of the requests, in all loads of a workload. The first load is the baseline."""
@@ -142,66 +109,52 @@ class _Row:
             return _NOT_MEASURED
         if self.node != NO_NODE:
             return format_usage(value)
-        return format_number(int(value) if self.metric is ERRORS else value)
+        return format_number(int(value) if self.metric is ERRORS and value.is_integer() else value)
+
+    def estimate_change(self, candidate: ComparedLoad) -> Change:
+        return estimate_change(self.loads[0], candidate, self.metric.column, self.node)
 
     def format_change(self, candidate: ComparedLoad) -> str:
-        before, after = (self.metric.read_value(load, self.node) for load in (self.loads[0], candidate))
-        if math.isnan(before + after) or before <= self.metric.near_zero or self.is_shared:
+        change = self.estimate_change(candidate)
+        is_near_zero = change.before / self.metric.divisor <= self.metric.near_zero
+        if math.isnan(change.relative) or is_near_zero or self.is_shared:
             return UNKNOWN
-        change = format_relative_change(after / before - 1)
-        return f"{change} ({interval})" if (interval := self.format_interval(candidate)) else change
-
-    def format_interval(self, candidate: ComparedLoad) -> str:
-        """Format the confidence interval of the change, if a run or its repetitions compared these two figures."""
-        interval = estimate_interval(self.loads[0], candidate, self.metric.column) if self.node == NO_NODE else None
-        return format_change_interval(*interval) if interval else ""
+        percent = format_relative_change(change.relative)
+        return f"{percent} ({format_change_interval(*change.interval)})" if change.interval else percent
 
 
-def estimate_interval(baseline: ComparedLoad, candidate: ComparedLoad, metric: str) -> tuple[float, float] | None:
-    """Return the 95 % confidence interval of a request figure's relative change; None if the loads give none."""
-    if baseline.repetitions:
-        return _estimate_from_repetitions(baseline, candidate, metric)
-    run = candidate.run
-    if baseline.run is not run or not compare.comparisons(run) or not isinstance(run.blocks[0], LoadBlock):
-        return None
-    change = compare.compare_arm_pair(run, candidate.workload, candidate.arm, baseline.arm).get(metric)
-    if change is None or math.isnan(change.relative_low):
-        return None
-    shown = [load.request_figures[metric] for load in (baseline, candidate)]
-    if not all(map(math.isclose, shown, (change.baseline, change.other))):  # separate turns, or an unpaired round
-        return None
-    return change.relative_low, change.relative_high
-
-
-def _estimate_from_repetitions(
-    baseline: ComparedLoad, candidate: ComparedLoad, metric: str
-) -> tuple[float, float] | None:
-    loads = (baseline, candidate)
-    before, after = ([each.request_figures[metric] for each in load.repetitions] for load in loads)
-    _, low, high = pooled_ratio(before, after, [load.request_figures[metric] for load in loads])
-    return None if math.isnan(low) else (float(low) - 1, float(high) - 1)
-
-
-def side_by_side(runs: TitledRuns) -> pd.DataFrame:
+def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False) -> pd.DataFrame:
     """Tabulate throughput, latency, errors and each node's resource usage before and after, as text for reading.
 
-        labkit.tables.side_by_side({"primary only": before, "replicas": after})
+        labkit.tables.side_by_side({"primary only": before, "replicas": after}, brief=True).to_markdown()
 
-    `runs` and the figures are as in `frames.side_by_side`. The rows are indexed by workload, node and metric. Each
-    change is relative to the workload's first column. Between the arms of one run, the changes of throughput and
-    latency have a 95 % confidence interval. A baseline near zero gets no percentage.
+    The arguments and the figures are as in `frames.side_by_side`. The rows are indexed by workload, node and metric. If
+    a list mixes numbers of users, the workload reads like "get-user, 10 users". Each change is relative to the
+    workload's first column, and a baseline near zero gets no percentage.
 
-    Notes below the table, which are also in `attrs["notes"]`, give the reason for each figure that was not measured.
-    Raises BadInput if a run has no load.
+    The changes of throughput and latency have a 95 % confidence interval between the arms of one run, and between lists
+    of three or more repetitions. It is that of `labkit.compare`, or with `paired` that of the pairs' ratios.
+
+    Notes below the table, which are also in `attrs["notes"]`, give each run's warnings, any difference in users, rate
+    or connections, and the reason for each figure that was not measured. An invalid run is shown, and named there.
+
+    `to_markdown()` returns the table with its notes, for a README. With arguments, it is pandas' method, which needs
+    the package tabulate. Raises BadInput as `frames.side_by_side` does.
     """
-    return tabulate_loads(compared_loads.group_loads_by_workload(runs))
-
-
-def tabulate_loads(groups: Mapping[str, Sequence[ComparedLoad]]) -> pd.DataFrame:
-    """Build the table of `side_by_side` from each workload's loads, the baseline first."""
-    opened = {load.run.path: load.run for loads in groups.values() for load in loads}
-    idle = containers.list_idle_containers(list(opened.values()))
-    table = _build_table([row for row in _list_rows(groups) if row.node not in idle])
+    comparison = LoadComparison(runs, paired=paired)
+    idle = containers.list_idle_containers(comparison.runs)
+    rows = [row for row in _list_rows(comparison.groups, brief=brief) if row.node not in idle]
+    table = _build_table(rows)
+    warnings = {f"{warning.runs}: {warning.text}": warning.key for warning in comparison.list_warnings()}
+    table.attrs["warning_keys"] = warnings
+    table.attrs["notes"] = [
+        *warnings,
+        *comparison.describe_differing_conditions(),
+        *comparison.describe_unused_runs(),
+        *_describe_baseline(comparison.groups),
+        *_describe_pooling(comparison.groups),
+        *table.attrs["notes"],
+    ]
     if idle:
         table.attrs["notes"].append(f"Containers that used little or no CPU are not shown: {', '.join(idle)}.")
     return table
@@ -212,28 +165,29 @@ def render_primary_rows(run: Run) -> Markup:
     if run.experiment not in ("read-scaling", "cpu-budget", LOAD_TEST) or not compare.comparisons(run):
         return Markup()
     primary = compared_loads.find_primary(run)
-    rows = [row for row in _list_rows(compared_loads.group_loads_by_workload(run)) if row.node == primary]
+    rows = [row for row in _list_rows(LoadComparison(run).groups, brief=False) if row.node == primary]
     return Markup(_build_table(rows)._repr_html_()) if rows else Markup()
 
 
-def _list_rows(groups: Mapping[str, Sequence[ComparedLoad]]) -> Iterator[_Row]:
-    for workload, loads in groups.items():
+def _list_rows(groups: Sequence[LoadGroup], *, brief: bool) -> Iterator[_Row]:
+    for group in groups:
+        workload, loads = group.name, group.loads
         for metric in _REQUEST_METRICS:
             yield _Row(workload, "requests", NO_NODE, metric, loads)
         labels = node_roles.label_nodes(load.samples for load in loads)
         servers = {node.name for load in loads for node in load.run.record.nodes}
-        for node in compared_loads.list_nodes(loads):
-            for metric in RESOURCE_METRICS:
-                if node in servers or metric is not _CONNECTIONS:
-                    yield _Row(workload, labels[node], node, metric, loads)
+        for node, metric in itertools.product(compared_loads.list_nodes(loads), RESOURCE_METRICS):
+            applies = node in servers or metric is not _CONNECTIONS
+            if applies and (not brief or group.is_in_brief(node, metric.column)):
+                yield _Row(workload, labels[node], node, metric, loads)
 
 
-def _build_table(rows: Sequence[_Row]) -> _TableWithNotes:
+def _build_table(rows: Sequence[_Row]) -> TableWithNotes:
     shown = [row for row in rows if not (row.metric.omit_if_missing and row.is_missing)]
     index = pd.MultiIndex.from_tuples([(row.workload, row.subject, row.metric.label) for row in shown])
     values = pd.DataFrame([{load.heading: row.format_value(load) for load in row.loads} for row in shown], index)
     changes = pd.DataFrame([_format_changes(row) for row in shown], index)
-    table = _TableWithNotes(pd.concat([values, changes], axis="columns").fillna(""))
+    table = TableWithNotes(pd.concat([values, changes], axis="columns").fillna(""))
     notes = [*_describe_intervals(rows), *(note for row in rows for note in _describe_method(row))]
     table.attrs["notes"] = [*dict.fromkeys(notes), *_explain_missing_figures(rows)]
     return table
@@ -247,17 +201,33 @@ def _format_changes(row: _Row) -> dict[str, str]:
 
 
 def _describe_intervals(rows: Sequence[_Row]) -> list[str]:
-    intervals = [row.format_interval(load) for row in rows if row.node == NO_NODE for load in row.loads[1:]]
-    if any(intervals):
-        return ["Parentheses hold the 95 % confidence interval of a change."]
-    return ["These changes have no confidence interval, so small ones may be noise."] if intervals else []
+    changes = [row.estimate_change(load) for row in rows if row.node == NO_NODE for load in row.loads[1:]]
+    if kinds := dict.fromkeys(change.kind for change in changes if change.kind):
+        sources = ", or from ".join(kind.value for kind in kinds)
+        return ["Parentheses hold the 95 % confidence interval of a change.", f"It comes from {sources}."]
+    return ["These changes have no confidence interval, so small ones may be noise."] if changes else []
+
+
+def _describe_baseline(groups: Sequence[LoadGroup]) -> list[str]:
+    baselines = dict.fromkeys(f"“{group.loads[0].heading}”" for group in groups if len(group.loads) > 1)
+    return [f"Changes are relative to {' or '.join(baselines)}."] if baselines else []
+
+
+def _describe_pooling(groups: Sequence[LoadGroup]) -> list[str]:
+    loads = [load for group in groups for load in group.loads]
+    if not (pooled := [load for load in loads if load.repetitions]):
+        return []
+    counts = format_min_to_max(len(load.runs) for load in loads)
+    if pooled[0].is_paired:
+        return [f"Each figure covers {counts} runs, and the errors are their total."]
+    return [f"Each figure covers {counts} runs; those of the requests are geometric means."]
 
 
 def _describe_method(row: _Row) -> Iterator[str]:
     """Yield the notes on how a row's figures were measured."""
     if row.is_missing:
         return
-    column, runs = row.metric.column, [load.run for load in row.loads]
+    column, runs = row.metric.column, [run for load in row.loads for run in load.runs]
     if row.node == NO_NODE:
         yield from _describe_counted_requests(runs)
         return
@@ -296,7 +266,8 @@ def _explain_missing_figure(load: ComparedLoad, node: str, metric: TableMetric) 
             return request_table.explain_missing_requests(load.run)
         return "no request succeeded" if load.request_figures["errors"] > 0 else "the run's results lack this figure"
     roles = load.list_roles(node)
-    if load.repetitions and node not in {*load.run.record.containers, *(each.name for each in load.run.record.nodes)}:
+    record = load.run.record
+    if record.nodes and node not in {*record.containers, *(each.name for each in record.nodes)}:
         return f"the node did not exist in “{load.heading}”"
     if not roles:
         return f"“{load.heading}” has no samples of {node}"

@@ -12,8 +12,9 @@ from urllib.parse import quote
 import nh3
 from bs4 import BeautifulSoup
 
+from labkit._internal.markdown_text import escape_markdown
+
 _TableMask = Callable[[list[str], list[list[str]]], tuple[list[str], list[list[str]]]]
-_SYNTAX = re.compile(r"[\\`*|$~\[\]<]|(?<![^\W_])_|_(?![^\W_])|&(?=#?\w+;)|^ *[#>]|^ *[-+=](?!\w)|#$|^ *\d+[.)](?!\S)")
 _BLOCK = re.compile(r"^(div|p|pre|[oud]l|li|d[dt]|t[rdh]|table|section|details|summary|center|\w*caption|h\d)$")
 _EMPHASIS = {"b": "**", "strong": "**", "i": "*", "em": "*", "s": "~~", "del": "~~"}
 # "1,024", "3.5 ms", "+12 % (+9 to +15)"
@@ -30,16 +31,6 @@ def strip_ansi_codes(text: str) -> str:
 def format_code_block(text: str, language: str = "text") -> str:
     fence = max(["``", *re.findall("`+", text)], key=len) + "`"
     return f"{fence}{language}\n{text}\n{fence}"
-
-
-def escape_markdown(text: str) -> str:
-    """Escape text for a paragraph or a table cell, keeping its line breaks."""
-    text = _SYNTAX.sub(lambda match: f"{match[0][:-1]}\\{match[0][-1]}", text)
-    # GitHub shows the backslashes of a bare URL, unless it does not recognise the URL.
-    text = re.sub(r"(:(?=//)|(?<=www)\.)(?=\S*\\)", r"\\\1", text)
-    if text.count("$") > 1:  # GitHub typesets a formula even between escaped dollar signs
-        text = text.replace(r"\$", r"<span>\$</span>")
-    return re.sub(r"\r\n?|\n", "<br>", text)
 
 
 def convert_text(text: str) -> str:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from labkit._internal.markdown_text import escape_markdown
 from labkit._internal.notice_records import remove_notices
 from labkit.course.hand_in import outputs, worksheet
 from labkit.course.hand_in.bundles import BundleConverter
@@ -16,6 +17,7 @@ from labkit.course.hand_in.execution import HAND_IN_CALL, find_incomplete_cells
 from labkit.course.hand_in.jupyter_markdown import PARSER
 from labkit.course.hand_in.masking import SecretMasker
 from labkit.course.hand_in.pictures import PictureCollector
+from labkit.course.hand_in.repeated_warnings import remove_repeated_warnings
 
 
 class HandInPreprocessor:
@@ -30,6 +32,7 @@ class HandInPreprocessor:
 
     def convert(self, cells: list[Any]) -> str:
         worksheet.extract_answers(cells)
+        remove_repeated_warnings(cells)
         incomplete = find_incomplete_cells(cells)
         self._problems = incomplete.describe_each()
         summary = worksheet.find_summary(cells)
@@ -37,7 +40,7 @@ class HandInPreprocessor:
         below_title = next((index for index, block in enumerate(blocks, 1) if block.startswith("# ")), 0)
         blocks[below_title:below_title] = self._convert_cells(cells, summary)
         if self._problems:
-            note = outputs.escape_markdown(self._masker.mask_text(incomplete.summarize()))
+            note = escape_markdown(self._masker.mask_text(incomplete.summarize()))
             blocks.insert(below_title, f"**This report is incomplete.** {note}")
         # The comment keeps a block from continuing the list of the previous block.
         return "\n".join(re.sub(r"^(?=\s|\d+[.)]\s)", "<!-- -->\n\n", block) + "\n" for block in blocks)
@@ -58,7 +61,7 @@ class HandInPreprocessor:
             if problem := self._problems.get(number):
                 self._warn(problem)
                 if is_kept:
-                    blocks.insert(0, f"*Cell {number} {outputs.escape_markdown(self._masker.mask_text(problem))}.*")
+                    blocks.insert(0, f"*Cell {number} {escape_markdown(self._masker.mask_text(problem))}.*")
         return blocks
 
     def _prepend_headings(self, source: str, blocks: list[str]) -> None:

@@ -19,10 +19,9 @@ from labkit._internal.number_formatting import (
     join_with_and,
 )
 from labkit.analysis.charts import Chart
-from labkit.analysis.frames import compared_loads
-from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
-from labkit.analysis.report import side_by_side_table
-from labkit.analysis.report.side_by_side_table import format_usage
+from labkit.analysis.frames.compared_loads import ComparedLoad
+from labkit.analysis.report.side_by_side_table import format_usage, side_by_side
+from labkit.analysis.summaries.load_comparison import Change, LoadComparison, estimate_change
 from labkit.course import read_finding
 from labkit.course.own_stack.lab_project import READ_TARGETS, get_primary_name
 from labkit.results.store import Run
@@ -75,12 +74,14 @@ class ReadComparison:
             for step, query in itertools.product(READ_TARGETS, QUERIES)
         }
 
+    @property
+    def runs_by_step(self) -> dict[str, list[Run]]:
+        """The runs "before" and "after" the move, in the order of their pairs, for `tables.side_by_side`."""
+        return {step: [pair[step][query] for pair in self.pairs for query in QUERIES] for step in READ_TARGETS}
+
     @cached_property
-    def _loads(self) -> dict[str, list[ComparedLoad]]:
-        return {
-            query: [compared_loads.pool_runs([pair[step][query] for pair in self.pairs], step) for step in READ_TARGETS]
-            for query in QUERIES
-        }
+    def _loads(self) -> dict[str, Sequence[ComparedLoad]]:
+        return {group.name: group.loads for group in LoadComparison(self.runs_by_step, paired=True).groups}
 
     def get_first_pair(self, query: str) -> dict[str, Run]:
         """Return a query's first run of each step, by titles for `plots.side_by_side`."""
@@ -89,7 +90,7 @@ class ReadComparison:
 
     def tabulate(self) -> pd.DataFrame:
         """Return the table of `tables.side_by_side` for both queries."""
-        return side_by_side_table.tabulate_loads(self._loads)
+        return side_by_side(self.runs_by_step, paired=True)
 
     def tabulate_scans(self) -> pd.DataFrame:
         """Return each node's share of the table scans in each step, in percent."""
@@ -110,10 +111,13 @@ class ReadComparison:
 
     def describe_throughput(self) -> str:
         """Describe both queries' throughput in one sentence, and whether its change is significant."""
-        changes = ", and ".join(_describe_change(*loads) for loads in self._loads.values())
+        changes = {
+            name: estimate_change(before, after, "requests_per_s") for name, (before, after) in self._loads.items()
+        }
+        described = ", and ".join(itertools.starmap(_describe_change, changes.items()))
         users = format_quantity(self.pairs[-1]["after"][QUERIES[0]].parameter("vus", int), "user")
-        clauses = [f"After the move to the replicas, with {users}, {changes}"]
-        if not any(_estimate_throughput_interval(*loads) for loads in self._loads.values()):
+        clauses = [f"After the move to the replicas, with {users}, {described}"]
+        if not any(change.interval for change in changes.values()):
             clauses.append(f"there is no confidence interval from {format_quantity(len(self.pairs), 'pair')} of loads")
         if self.list_warnings():
             clauses.append("other conditions changed too (see the warnings)")
@@ -140,21 +144,14 @@ class ReadComparison:
                 yield f"the {READ_TARGETS[step]} had only {on_target} % of the table scans {step} the move"
 
 
-def _estimate_throughput_interval(before: ComparedLoad, after: ComparedLoad) -> tuple[float, float] | None:
-    return side_by_side_table.estimate_interval(before, after, "requests_per_s")
-
-
-def _describe_change(before: ComparedLoad, after: ComparedLoad) -> str:
-    first, second = (load.read_figure(NO_NODE, "requests_per_s") for load in (before, after))
-    text = f"{before.workload} went from {format_number(first)} to {format_number(second)} requests/s"
-    if not first > 0:
+def _describe_change(name: str, change: Change) -> str:
+    text = f"{name} went from {format_number(change.before)} to {format_number(change.after)} requests/s"
+    if math.isnan(change.relative):
         return text
-    change = format_relative_change(second / first - 1)
-    if interval := _estimate_throughput_interval(before, after):
-        low, high = interval
-        verdict = "not significant" if low <= 0 <= high else "significant"
-        change += f", 95 % CI {format_change_interval(low, high)}, {verdict}"
-    return f"{text} ({change})"
+    details = [format_relative_change(change.relative)]
+    if change.interval:
+        details += [f"paired 95 % CI {format_change_interval(*change.interval)}", change.verdict]
+    return f"{text} ({', '.join(details)})"
 
 
 def count_scans(run: Run) -> pd.Series[int]:

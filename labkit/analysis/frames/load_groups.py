@@ -1,0 +1,202 @@
+"""Which loads of some titled runs are shown side by side, and the frame of their figures."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+import pandas as pd
+
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis.frames import compared_loads, node_time_series, request_table
+from labkit.analysis.frames.compared_loads import NO_NODE, REQUEST_METRICS, ComparedLoad
+from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.statistics import run_pairing
+from labkit.errors import BadInput
+from labkit.results.checkers import completeness
+from labkit.results.run_selection import RunReference, open_run
+from labkit.results.store import Run
+
+RunsByTitle = RunReference | Sequence[RunReference] | Mapping[Any, RunReference | Sequence[RunReference]]
+
+_KEY_COLUMNS = ["workload", "node", "metric"]
+_BRIEF_PRIMARY_METRICS = (
+    *("cpu_percent", "node_load", "memory_bytes"),
+    *("read_bytes_per_s", "written_bytes_per_s", "connections"),
+)
+
+
+class TitledList(NamedTuple):
+    """The runs of one title, and the references by which the caller named them."""
+
+    title: str
+    runs: Sequence[Run]
+    references: Sequence[RunReference]
+
+
+@dataclass(frozen=True)
+class LoadGroup:
+    """The loads of one workload, one for each column, beginning with the baseline.
+
+    `vus` is set if the workload has a group for each number of users. It is 0 for a load without users.
+    """
+
+    workload: str
+    loads: Sequence[ComparedLoad]
+    vus: float | None = None
+
+    @property
+    def name(self) -> str:
+        return f"{self.workload}, {format_quantity(round(self.vus), 'user')}" if self.vus else self.workload
+
+    def is_in_brief(self, node: str, metric: str) -> bool:
+        """Return whether `brief=True` keeps a figure."""
+        is_primary = node == compared_loads.find_primary(self.loads[0].run)
+        return node == NO_NODE or metric == "cpu_percent" or (is_primary and metric in _BRIEF_PRIMARY_METRICS)
+
+
+def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False) -> pd.DataFrame:
+    """Return throughput, latency, errors and each node's resource usage, with a column for each arm or title.
+
+        labkit.frames.side_by_side({"before": before, "after": after}).query("metric == 'cpu_percent'")
+
+    Args:
+        runs: a dict of titles, each with a run or a list of runs; a list of runs, each of which gets a column; or one
+            run. Run names also work, and a label means its newest run. In a title's list, the runs of one workload and
+            one number of users are repetitions. Their request figures are geometric means, as in `labkit.compare`.
+        paired: whether the lists were measured in alternating pairs, so that their n-th runs belong together. The
+            request figures then cover all requests of the repetitions, and the errors are their total.
+        brief: keep only the requests, the primary's CPU, load, memory, disk and connections, and the CPU of the other
+            nodes and containers.
+
+    The columns are:
+
+    - workload (str). Each HTTP request of a mix also has rows of its own, without resources.
+    - vus (float), only if a list mixes numbers of users. Each number then has its own rows.
+    - node (str): the primary first, then the other servers and containers; "" for the figures of the requests.
+    - metric (str): a column of `run.table()` or `run.resources()`.
+    - one column (float) for each arm or title; NaN if the figure was not measured.
+
+    A node's figure is the mean of its rows in `run.resources()`. In a comparison in turns, memory_bytes and connections
+    are instead read once for each arm, while only that arm is connected. Raises BadInput if a run has no load, if a
+    repetition is listed twice, or if paired lists differ in length.
+    """
+    groups, rows = group_loads(open_titled_lists(runs), paired=paired), []
+    has_users = any(group.vus is not None for group in groups)
+    for group in groups:
+        keys = [(NO_NODE, metric) for metric in REQUEST_METRICS]
+        keys += itertools.product(compared_loads.list_nodes(group.loads), node_time_series.NODE_METRICS)
+        users = {"vus": group.vus or group.loads[0].vus or None} if has_users else {}
+        for node, metric in keys:
+            if not brief or group.is_in_brief(node, metric):
+                figures = {load.column: load.read_figure(node, metric) for load in group.loads}
+                rows.append({"workload": group.workload, **users, "node": node, "metric": metric, **figures})
+    return pd.DataFrame(rows)
+
+
+def open_titled_lists(runs: RunsByTitle) -> list[TitledList]:
+    """Open one run, a list of runs, or a dict of runs and lists. Outside a dict, a run's title is its label."""
+    if isinstance(runs, Mapping):
+        given = [(str(title), _as_list(value)) for title, value in runs.items()]
+        return [TitledList(title, list(map(open_run, references)), references) for title, references in given]
+    return [TitledList((run := open_run(reference)).label, [run], [reference]) for reference in _as_list(runs)]
+
+
+def _as_list(value: Any) -> list[RunReference]:
+    return list(value) if isinstance(value, list | tuple) else [value]
+
+
+def group_loads(lists: Sequence[TitledList], *, paired: bool = False) -> list[LoadGroup]:
+    """Pool each title's repetitions, and return the loads that belong side by side. Raises BadInput."""
+    if problems := list(_find_problems(lists)):
+        raise BadInput(problems, subject="arguments")
+    series = [each for titled in lists for each in _list_series(titled, is_only_title=len(lists) == 1)]
+    by_workload = group_by(series, lambda loads: loads[0].workload)
+    if len({loads[0].column for loads in series}) == len(series) == len(by_workload):
+        by_workload = {" / ".join(by_workload): series}  # such as a query before and after it was rewritten
+    if paired and (problems := list(_find_unpaired_series(by_workload))):
+        raise BadInput(problems, subject="arguments")
+    splits_users = any(map(_mixes_users, series))
+    reserved = [*_KEY_COLUMNS, "change", *(["vus"] if splits_users else [])]
+    return [
+        group
+        for workload, of_workload in by_workload.items()
+        for group in _pool_by_users(workload, _number_repeated_columns(of_workload, reserved), paired=paired)
+    ]
+
+
+_Series = Sequence[ComparedLoad]
+"""The loads of one title, workload and arm: one from each run that has it."""
+
+
+def _find_problems(lists: Sequence[TitledList]) -> Iterator[str]:
+    if not lists:
+        yield "runs: no run was given"
+    yield from (f"runs: “{titled.title}” has no run" for titled in lists if not titled.runs)
+    runs = [run for titled in lists for run in titled.runs]
+    for run in runs:
+        if no_results := completeness.make_no_results_error(run):
+            yield f"runs: {no_results.reason}"
+        elif not compared_loads.list_loads(run):
+            yield f"runs: {run.id} has no load: {request_table.explain_missing_requests(run)}"
+    if len(runs) > len(lists):  # a run that counts twice would make the confidence interval too narrow
+        duplicates = itertools.starmap(run_pairing.explain_duplicate_run, itertools.combinations(runs, 2))
+        yield from (f"runs: {problem}" for problem in dict.fromkeys(duplicates) if problem)
+
+
+def _find_unpaired_series(by_workload: Mapping[str, Sequence[_Series]]) -> Iterator[str]:
+    for workload, series in by_workload.items():
+        if len({len(loads) for loads in series}) > 1:
+            counts = ", ".join(f"“{loads[0].heading}” has {len(loads)}" for loads in series)
+            yield f"paired: each title needs the same number of runs of {workload}, but {counts}"
+
+
+def _list_series(titled: TitledList, *, is_only_title: bool) -> list[_Series]:
+    loads = [load for run in titled.runs for load in compared_loads.list_loads(run)]
+    loads = _apply_title(loads, titled.title, is_only_title=is_only_title)
+    return list(group_by(loads, lambda load: (load.workload, load.arm)).values())
+
+
+def _apply_title(loads: list[ComparedLoad], title: str, *, is_only_title: bool) -> list[ComparedLoad]:
+    """Name some loads by their title. Several arms keep their names, after the title if that adds anything."""
+    if not title:
+        return loads
+    if len({load.arm for load in loads}) == 1:
+        return [replace(load, column=title, heading=title) for load in loads]
+    if is_only_title or all(load.workload == title for load in loads):
+        return loads
+    return [replace(load, column=f"{title}: {load.column}", heading=f"{title}: {load.heading}") for load in loads]
+
+
+def _number_repeated_columns(series: Sequence[_Series], reserved: Sequence[str]) -> list[_Series]:
+    """Append ` #2` and so on to a name that is taken, as for two unlabelled runs on the same target."""
+    uses, numbered = Counter(reserved), list[_Series]()
+    for loads in series:
+        column, heading = loads[0].column, loads[0].heading
+        uses[heading] += 1
+        suffix = f" #{uses[heading]}" if uses[heading] > 1 else ""
+        numbered.append([replace(load, column=column + suffix, heading=heading + suffix) for load in loads])
+    return numbered
+
+
+def _mixes_users(loads: _Series) -> bool:
+    return len({load.vus for load in loads}) > 1
+
+
+def _pool_by_users(workload: str, series: Sequence[_Series], *, paired: bool) -> list[LoadGroup]:
+    """Pool each series. If one mixes numbers of users, return a group for each number, as `run_pairing` does."""
+    if not any(map(_mixes_users, series)):
+        return [LoadGroup(workload, [compared_loads.pool_loads(loads, paired=paired) for loads in series])]
+    pooled: dict[float, list[ComparedLoad]] = {}
+    for loads in series:
+        # A pair stays together, under its baseline's number of users.
+        users = [load.vus for load in (series[0] if paired else loads)]
+        for vus in dict.fromkeys(users):
+            repetitions = [load for load, own in zip(loads, users, strict=True) if own == vus]
+            pooled.setdefault(vus, []).append(compared_loads.pool_loads(repetitions, paired=paired))
+    # A group that lacks the baseline comes last, so that the columns keep the order of the titles.
+    order = sorted(pooled, key=lambda vus: (pooled[vus][0].column != series[0][0].column, vus))
+    return [LoadGroup(workload, pooled[vus], vus) for vus in order]

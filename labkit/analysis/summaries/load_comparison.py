@@ -1,0 +1,159 @@
+"""A comparison of loads before and after: its changes, confidence intervals and verdicts, and what weakens them.
+
+The table `side_by_side`, the labs' bars and lab 4's finding only format these objects.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from enum import Enum
+
+from labkit._internal import paths
+from labkit._internal.number_formatting import format_min_to_max, format_quantity, join_with_and
+from labkit.analysis.frames import load_groups
+from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
+from labkit.analysis.frames.load_groups import LoadGroup, RunsByTitle, TitledList
+from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.summaries.run_warnings import SharedWarning, group_warnings
+from labkit.results import run_labels
+from labkit.results.schema import LoadBlock
+from labkit.results.store import Run
+
+
+class IntervalKind(Enum):
+    """The observations from which a confidence interval comes. The value completes "It comes from"."""
+
+    WITHIN_RUN = "the rounds or turns of one run, and omits the noise between runs"
+    PAIRED_RUNS = "pairs of runs, so drift between the pairs cancels (labkit.compare does not pair runs)"
+    UNPAIRED_RUNS = "unpaired runs, as in labkit.compare; for runs that alternated, pass paired=True"
+
+
+@dataclass(frozen=True)
+class Change:
+    """A figure of the baseline and of a candidate. `interval` is the 95 % confidence interval of `relative`."""
+
+    before: float
+    after: float
+    interval: tuple[float, float] | None = None
+    kind: IntervalKind | None = None
+
+    @property
+    def relative(self) -> float:
+        return self.after / self.before - 1 if self.before > 0 else math.nan
+
+    @property
+    def verdict(self) -> str:
+        """Whether the change is "significant" or "not significant"; empty without a confidence interval."""
+        if self.interval is None:
+            return ""
+        low, high = self.interval
+        return "not significant" if low <= 0 <= high else "significant"
+
+
+def estimate_change(baseline: ComparedLoad, candidate: ComparedLoad, metric: str, node: str = NO_NODE) -> Change:
+    """Compare one figure of two loads. Only the figures of the requests can have a confidence interval."""
+    before, after = (load.read_figure(node, metric) for load in (baseline, candidate))
+    if node != NO_NODE:
+        return Change(before, after)
+    values = [[each.request_figures[metric] for each in load.single_loads] for load in (baseline, candidate)]
+    if not (baseline.repetitions or candidate.repetitions):
+        kind, (low, high) = IntervalKind.WITHIN_RUN, _estimate_within_run(baseline, candidate, metric)
+    elif baseline.is_paired or baseline.runs == candidate.runs:  # the arms of one run are a pair too
+        kind, (low, high) = IntervalKind.PAIRED_RUNS, _to_changes(intervals.pooled_ratio(*values, [before, after]))
+    else:
+        kind, (low, high) = IntervalKind.UNPAIRED_RUNS, _to_changes(intervals.unpaired_ratio(*values))
+    return Change(before, after) if math.isnan(low) else Change(before, after, (low, high), kind)
+
+
+def _to_changes(ratio: intervals.Interval) -> tuple[float, float]:
+    return float(ratio[1]) - 1, float(ratio[2]) - 1
+
+
+def _estimate_within_run(baseline: ComparedLoad, candidate: ComparedLoad, metric: str) -> tuple[float, float]:
+    """Return the limits of a change between two arms of one run; NaN if the run did not compare these figures."""
+    run, unknown = candidate.run, (math.nan, math.nan)
+    if baseline.run is not run or not compare.comparisons(run) or not isinstance(run.blocks[0], LoadBlock):
+        return unknown
+    change = compare.compare_arm_pair(run, candidate.workload, candidate.arm, baseline.arm).get(metric)
+    shown = [load.request_figures[metric] for load in (baseline, candidate)]
+    if change is None or not all(map(math.isclose, shown, (change.baseline, change.other))):
+        return unknown  # separate turns, or an unpaired round
+    return change.relative_low, change.relative_high
+
+
+class LoadComparison:
+    """The loads of some titled runs, by workload and number of users. The constructor raises BadInput."""
+
+    def __init__(self, runs: RunsByTitle, *, paired: bool = False) -> None:
+        self._lists = load_groups.open_titled_lists(runs)
+        self.groups = load_groups.group_loads(self._lists, paired=paired)
+
+    @property
+    def runs(self) -> list[Run]:
+        return [run for titled in self._lists for run in titled.runs]
+
+    def list_warnings(self) -> list[SharedWarning]:
+        """List each warning of the runs once. A run is named by its title and its position in that title's list."""
+        named: dict[str, Run] = {}
+        for titled in self._lists:
+            for position, run in enumerate(titled.runs, 1):
+                name = f"“{titled.title}”, run {position}" if len(titled.runs) > 1 else f"“{titled.title}”"
+                named[name if titled.title and name not in named else run.id] = run
+        return group_warnings(named)
+
+    def describe_differing_conditions(self) -> list[str]:
+        """Describe each difference in users, rate or connections, and runs that are pooled although they differ."""
+        names_by_difference: dict[str, list[str]] = {}
+        for group in self.groups:
+            for difference in (*_list_unequal_loads(group), *_list_non_repetitions(group)):
+                names_by_difference.setdefault(difference, []).append(group.name)
+        return [
+            f"{difference}." if len(names) == len(self.groups) else f"{difference} ({'; '.join(names)})."
+            for difference, names in names_by_difference.items()
+        ]
+
+    def describe_unused_runs(self) -> list[str]:
+        """Describe the older runs of each label that the caller gave, because a label selects only its newest run."""
+        used = {run.path for run in self.runs}
+        labels = dict.fromkeys(label for titled in self._lists for label in _list_given_labels(titled))
+        sentences = []
+        for label in labels:
+            labelled = run_labels.find_runs_with_label(paths.runs_folder(), label)
+            if unused := sum(path.resolve() not in used for path in labelled):
+                sentences.append(
+                    f"The label “{label}” has {format_quantity(unused, 'older run')} that the table does not use; "
+                    "to pool runs, pass a list of them."
+                )
+        return sentences
+
+
+def _list_given_labels(titled: TitledList) -> list[str]:
+    return [run.label for run, given in zip(titled.runs, titled.references, strict=True) if given == run.label]
+
+
+def _list_unequal_loads(group: LoadGroup) -> Iterator[str]:
+    conditions = {load.heading: _read_conditions(load.list_blocks()) for load in group.loads}
+    known = {heading: values for heading, values in conditions.items() if any(values.values())}  # an import has none
+    for name in ("virtual users", "requests offered per second", "connections"):
+        shown = {heading: values[name] or "none" for heading, values in known.items()}
+        if len(set(shown.values())) > 1:
+            values = join_with_and([f"{value} in “{heading}”" for heading, value in shown.items()])
+            yield f"The loads differ in their {name}: {values}"
+
+
+def _read_conditions(blocks: Sequence[LoadBlock]) -> dict[str, str]:
+    """Return the offered load and the connections as text; "" for a condition that does not apply."""
+    values = {
+        "virtual users": [round(block.vus) for block in blocks if block.vus],
+        "requests offered per second": [block.offered_per_s for block in blocks if block.offered_per_s],
+        "connections": [sum(block.connections.values()) for block in blocks if block.connections],
+    }
+    return {name: format_min_to_max(numbers) if numbers else "" for name, numbers in values.items()}
+
+
+def _list_non_repetitions(group: LoadGroup) -> Iterator[str]:
+    for load in group.loads:
+        if load.repetitions and (names := compare.list_inconsistent_parameters(load.runs, load.runs)):
+            yield f"The runs of “{load.heading}” differ in {join_with_and(names)}, so they are not repetitions"

@@ -1,0 +1,62 @@
+"""The warnings of several runs, each once, with the runs that it concerns."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from labkit._internal.number_formatting import format_min_to_max, format_percent, format_quantity
+from labkit.analysis.formatting import describe_validity_problems
+from labkit.analysis.frames.host_cpu import summarize_cpu_interference
+from labkit.analysis.summaries.caveats import SHARED_CPU_TAG
+from labkit.results.store import Run
+
+_MAX_LISTED_RUNS = 3
+
+
+class SharedWarning(NamedTuple):
+    """A warning, and the names of the runs that have it.
+
+    `key` is the same for this warning in any selection of runs. A hand-in uses it to show the warning only once.
+    """
+
+    key: str
+    runs: str
+    text: str
+
+
+def group_warnings(runs: Mapping[str, Run]) -> list[SharedWarning]:
+    """List each warning of the named runs once. A run's reasons for being invalid precede its other warnings."""
+    names_by_warning: dict[tuple[str, str], list[str]] = {}
+    for name, run in runs.items():
+        for warning in _list_warnings(run, list(runs.values())):
+            names_by_warning.setdefault(warning, []).append(name)
+    return [SharedWarning(key, _name_runs(names, len(runs)), text) for (key, text), names in names_by_warning.items()]
+
+
+def _name_runs(names: Sequence[str], total: int) -> str:
+    return "All runs" if len(names) == total > _MAX_LISTED_RUNS else "; ".join(names)
+
+
+def _list_warnings(run: Run, all_runs: Sequence[Run]) -> list[tuple[str, str]]:
+    """List the keys and texts of a run's warnings. The one about other programs has the figures of all runs."""
+    answer = run.answer
+    warnings = [_with_key(text) for text in describe_validity_problems(answer.problems)]
+    for warning in answer.doubts:
+        if warning.tag == SHARED_CPU_TAG:
+            warnings.append((warning.tag, _describe_shared_cpu(all_runs)))
+        else:
+            warnings.append(_with_key(f"{warning.phrase}."))
+    return warnings
+
+
+def _with_key(text: str) -> tuple[str, str]:
+    return f"{zlib.crc32(text.encode(errors='replace')):08x}", text
+
+
+def _describe_shared_cpu(runs: Sequence[Run]) -> str:
+    disturbed, totals, usages = zip(*filter(None, map(summarize_cpu_interference, runs)), strict=True)
+    shares = format_min_to_max((usage.external_cores / usage.cores for usage in usages), format_percent)
+    when = f"in {sum(disturbed)} of {format_quantity(sum(totals), 'measurement')}"
+    return f"Other programs or virtual machines used {shares} of the CPU {when}: times and rates may be off."
