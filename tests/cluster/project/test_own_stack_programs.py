@@ -15,6 +15,7 @@ import matplotlib.pyplot as plt
 import pytest
 from fixtures import manual_pages
 from fixtures.compose_stacks import AWKWARD, UNPUBLISHED, Project, running
+from fixtures.hand_ins import render_on_github
 from fixtures.optional_programs import needs
 
 from labkit.clusters.waiting import wait_until
@@ -79,16 +80,16 @@ def awkward(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
 @pytest.mark.before_release
 def test_reads_move_to_the_replicas(awkward: Project) -> None:
     variables: dict[str, Any] = {"move_reads": lambda: move_reads(awkward)}
-    smaller = {"vus=1000, duration_s=60": "vus=20, duration_s=7", MOVE_READS: "move_reads()"}
+    smaller = {"vus=1000, duration_s=60": "vus=20, duration_s=5", MOVE_READS: "move_reads()"}
     run_program(READS, variables, name_project(awkward) | smaller)
     before, after = variables["before"], variables["after"]
-    for run in (before, after):
+    for run, query in zip([*before, *after], ["GET /user/get/{id}", "GET /user/search"] * 2, strict=True):
         table = run.table()
         assert run.passed, run.problem
-        assert set(table["workload"]) == {"GET /user/get/{id}", "GET /user/search"}
+        assert list(table["workload"]) == [query]
         assert (table["requests"] > 0).all()
         assert (table["errors"] == 0).all()
-    cpu_before, cpu_after = (run.resources().groupby("node")["cpu_percent"].mean() for run in (before, after))
+    cpu_before, cpu_after = (run.resources().groupby("node")["cpu_percent"].mean() for run in (before[1], after[1]))
     nodes = [AWKWARD.primary, *AWKWARD.replicas]
     assert cpu_before[nodes].idxmax() == cpu_after[nodes].idxmin() == AWKWARD.primary
     assert cpu_after["backend"] > cpu_after["postgres-exporter"]
@@ -110,8 +111,7 @@ def test_requests_of_k6_are_recorded_with_the_samples(
     assert {"backend", AWKWARD.primary} <= set(run.resources().dropna(subset="memory_bytes")["node"])
 
 
-@pytest.mark.before_release
-def test_index_homework_inserts_people_and_plots_both_series(
+def test_index_homework_inserts_people_and_tabulates_and_plots_both_series(
     awkward: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blocks = manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "homework.md")
@@ -127,6 +127,12 @@ def test_index_homework_inserts_people_and_plots_both_series(
         awkward.psql(AWKWARD.primary, "DELETE FROM users WHERE city = 'Omsk'")
     assert [run.table()["errors"].sum() for run in variables["before"]] == [0, 0]
     assert {"no index", "index"} <= {text.get_text() for text in variables["figure"].findobj(plt.Text)}
+    tables = render_on_github((tmp_path / "index.md").read_text(encoding="utf-8"))("table")
+    assert [[cell.text for cell in table("th")] for table in tables] == [
+        [f"GET /user/search, {users}", "no index", "index", "change"] for users in ("1 user", "4 users")
+    ]
+    shown = [float(table("tr")[2]("td")[1].text.replace(",", "")) for table in tables]
+    assert shown == pytest.approx([run.table()["requests_per_s"].item() for run in variables["before"]], rel=0.01)
 
 
 def test_quorum_commit_loses_no_acknowledged_row(awkward: Project) -> None:
