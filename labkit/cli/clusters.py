@@ -123,7 +123,7 @@ def up_command(
     if replicas is None:
         replicas = ClusterSpec(name).replicas
         with contextlib.suppress(ClusterError):  # `up_down.up` below raises the same error again
-            up_down.prepare_if_moved(name, provider_name)
+            up_down.relocate_if_moved(name, provider_name)
             existing = up_down.find_cluster(name, provider=provider_name)
             if existing:
                 current_replicas = sum(not _was_added(node) for node in existing.nodes) - 1

@@ -79,7 +79,7 @@ def up(
         private_folders.create_private_folder(cluster_provider.declaration.root())
         cancel_teardown(cluster_provider.declaration.name, name)
     if provider == EMBEDDED.name:
-        prepare_if_moved(name, provider)
+        relocate_if_moved(name, provider)
         manager_record = record.read(name)
     if manager_record is None and manager is None:
         manager_options = {"preset": preset, "timings": timings, "stores": stores}
@@ -142,10 +142,10 @@ def up(
         )
 
 
-def prepare_if_moved(name: str, provider: str) -> None:
+def relocate_if_moved(name: str, provider: str) -> None:
     """Prepare an embedded cluster for a start in the folder to which it was moved or copied. Raises ClusterError."""
     if provider == EMBEDDED.name:
-        EmbeddedProvider().adopt_if_moved(name, may_stop_servers=True)
+        EmbeddedProvider().relocate_if_moved(name, may_stop_servers=True)
 
 
 def _build_current_cluster_spec(

@@ -43,7 +43,7 @@ def lease_cluster(
     if not cluster_provider.declaration.owns_servers:
         yield cluster_provider.up(spec)
         return
-    _prepare_or_forget_if_moved(provider, name)
+    _relocate_or_forget(provider, name)
     was_running = was_started_by_user(name, provider)
     if was_running:
         remove_markers(provider, name, "own")
@@ -67,10 +67,10 @@ def lease_cluster(
     remove_markers(provider, name, "unfinished")
 
 
-def _prepare_or_forget_if_moved(provider: ProviderName, name: str) -> None:
+def _relocate_or_forget(provider: ProviderName, name: str) -> None:
     """Prepare a moved or copied cluster for its start. If that is impossible and only runs have used it, drop it."""
     try:
-        up_down.prepare_if_moved(name, provider)
+        up_down.relocate_if_moved(name, provider)
     except ClusterWasMoved:
         if not read_run_id_marker(provider, name, "own"):
             raise

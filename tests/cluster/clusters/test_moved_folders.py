@@ -174,7 +174,7 @@ def test_status_describes_a_moved_cluster_of_another_postgresql_version(home):
         assert "LABKIT_PG_BIN" in status.output
 
 
-def test_interrupted_adoption_is_repeated(home, monkeypatch):
+def test_interrupted_relocation_is_repeated(home, monkeypatch):
     up_with_rows()
     labkit.down("lab")
     with data_in((home / "homework").rename(home / "renamed")) as renamed:

@@ -68,7 +68,7 @@ class EmbeddedProvider:
         startup_checks.check_spec(spec)
         private_folders.check_permissions_can_be_set(paths.clusters_folder())
         with startup_checks.guard_startup(paths.clusters_folder(), spec.name, self.lock_deadline_s):
-            recorded = self.adopt_if_moved(spec.name, may_stop_servers=True)
+            recorded = self.relocate_if_moved(spec.name, may_stop_servers=True)
             if recorded is not None and recorded.phase == "creating":
                 self._remove_cluster(recorded)
                 recorded = None
@@ -76,15 +76,15 @@ class EmbeddedProvider:
 
     def find(self, name: str) -> Cluster | None:
         """Return the cluster, running or not; None if it does not exist or its creation was interrupted."""
-        recorded = self.adopt_if_moved(name)
+        recorded = self.relocate_if_moved(name)
         if recorded is None or recorded.phase == "creating":
             return None
         return self.build_cluster(recorded, [node for node in recorded.nodes if node.ready])
 
-    def adopt_if_moved(self, name: str, *, may_stop_servers: bool = False) -> ClusterState | None:
+    def relocate_if_moved(self, name: str, *, may_stop_servers: bool = False) -> ClusterState | None:
         """Return a cluster's state, after updating the files of a moved or copied one. Raises ClusterWasMoved."""
         startup_checks.check_spec(ClusterSpec(name))
-        return relocation.adopt_if_moved(name, self.build_cluster, may_stop_servers=may_stop_servers)
+        return relocation.relocate_if_moved(name, self.build_cluster, may_stop_servers=may_stop_servers)
 
     def list_cluster_names(self) -> list[str]:
         """Return the sorted names of the existing clusters."""
@@ -163,7 +163,7 @@ class EmbeddedProvider:
 
     def read_state(self, name: str) -> ClusterState:
         """Return the content of a cluster's cluster.json. Raises ClusterError if there is no such cluster."""
-        recorded = self.adopt_if_moved(name)
+        recorded = self.relocate_if_moved(name)
         if recorded is None or recorded.phase == "creating":
             raise ClusterError(f"there is no cluster {name}", remedy=Remedy("up", "creates it", name=name))
         return recorded

@@ -1,7 +1,7 @@
-"""Embedded clusters whose folder was moved or copied: adopting them in the new place, stopping them, or refusing.
+"""Embedded clusters whose folder was moved or copied: relocating them, stopping them, or refusing.
 
-A copy has the original's passwords, system identifier, ports and pid files. Until it is adopted, a connection to one of
-its ports would reach the original. So no `Cluster` object is handed out before `adopt_if_moved` has returned.
+A copy has the original's passwords, system identifier, ports and pid files. Until it is relocated, a connection to one of
+its ports would reach the original. So no `Cluster` object is handed out before `relocate_if_moved` has returned.
 """
 
 from __future__ import annotations
@@ -34,26 +34,26 @@ from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import ClusterError, WaitTimeout
 
 _NEW_PORTS_FILE = "new_ports.json"
-"""The ports that an unfinished adoption has chosen. Some of the servers' files may name them already."""
+"""The ports that an unfinished relocation has chosen. Some of the servers' files may name them already."""
 _LOCK_DEADLINE_S = 120.0
 ClusterBuilder = Callable[[ClusterState, Sequence[NodeState]], Cluster]
 
 
-def adopt_if_moved(name: str, build_cluster: ClusterBuilder, *, may_stop_servers: bool) -> ClusterState | None:
+def relocate_if_moved(name: str, build_cluster: ClusterBuilder, *, may_stop_servers: bool) -> ClusterState | None:
     """Return a cluster's state. If its folder was moved or copied, first make its files refer only to each other.
 
     Servers that were moved while they ran still use the old paths, so they must be stopped. An incomplete cluster is
     returned as it is. Raises ClusterWasMoved, ClusterError.
     """
     recorded = state.read_cluster_state(paths.clusters_folder(), name)
-    if not _needs_adoption(recorded):
+    if not _needs_relocation(recorded):
         return recorded
     with _lock(name), local_ports.hold_chosen_ports():
-        recorded = state.read_cluster_state(paths.clusters_folder(), name)  # another process may have adopted it
-        if recorded is None or not _needs_adoption(recorded):
+        recorded = state.read_cluster_state(paths.clusters_folder(), name)  # another process may have relocated it
+        if recorded is None or not _needs_relocation(recorded):
             return recorded
         account = server_account.choose_server_account()
-        _check_adoptable(recorded, account)
+        _check_relocatable(recorded, account)
         if not may_stop_servers and _find_own_postmasters(recorded):
             raise ClusterWasMoved(
                 f"cluster {name} was moved from {_get_previous_folder(recorded)} while its servers ran",
@@ -71,7 +71,9 @@ def adopt_if_moved(name: str, build_cluster: ClusterBuilder, *, may_stop_servers
             raise ClusterWasMoved(f"{reason}: {cause}", remedy=error.remedies) from error
         _stop_own_processes(recorded)
         with interrupts.defer_interrupts():
-            return _adopt(replace(recorded, binaries=postgres.folder, version=postgres.version), account, build_cluster)
+            return _relocate(
+                replace(recorded, binaries=postgres.folder, version=postgres.version), account, build_cluster
+            )
 
 
 def take_down(recorded: ClusterState, *, purge: bool) -> None:
@@ -93,12 +95,12 @@ def take_down(recorded: ClusterState, *, purge: bool) -> None:
             shutil.rmtree(folder)
 
 
-def _needs_adoption(recorded: ClusterState | None) -> bool:
+def _needs_relocation(recorded: ClusterState | None) -> bool:
     return recorded is not None and recorded.previous_servers is not None and recorded.phase != "creating"
 
 
 def _lock(name: str) -> contextlib.AbstractContextManager[None]:
-    """Return a lock other than that of `up` and `down`, because callers of `adopt_if_moved` may hold that one."""
+    """Return a lock other than that of `up` and `down`, because callers of `relocate_if_moved` may hold that one."""
     return startup_checks.lock_cluster(paths.clusters_folder(), f"{name}.relocation", _LOCK_DEADLINE_S)
 
 
@@ -115,7 +117,7 @@ def _has_original(recorded: ClusterState) -> bool:
 # --- refusing -----------------------------------------------------------------------------------------------------
 
 
-def _check_adoptable(recorded: ClusterState, account: ServerAccount) -> None:
+def _check_relocatable(recorded: ClusterState, account: ServerAccount) -> None:
     if not recorded.servers.exists():
         raise _make_foreign_data_error(recorded)
     folder, obstacles = recorded.servers.parent, []
@@ -204,26 +206,26 @@ def _stop_own_processes(recorded: ClusterState) -> None:
         processes.kill_processes_in_folder(folder)
 
 
-# --- adopting -----------------------------------------------------------------------------------------------------
+# --- relocating ---------------------------------------------------------------------------------------------------
 
 
-def _adopt(recorded: ClusterState, account: ServerAccount, build_cluster: ClusterBuilder) -> ClusterState:
+def _relocate(recorded: ClusterState, account: ServerAccount, build_cluster: ClusterBuilder) -> ClusterState:
     """Update every stored path and port. cluster.json is written last, so the next call repeats a killed one."""
     assert recorded.previous_servers is not None
     folder, old_ports = recorded.servers.parent, [node.port for node in recorded.nodes]
     new_ports = _choose_ports(recorded)
-    adopted = replace(
+    relocated = replace(
         recorded,
         nodes=[replace(node, port=port) for node, port in zip(recorded.nodes, new_ports, strict=True)],
         base_port=recorded.base_port if new_ports == old_ports else 0,
         previous_servers=None,
     )
-    _restore_ownership(adopted, account)
-    nodes = build_cluster(adopted, adopted.nodes).nodes
+    _restore_ownership(relocated, account)
+    nodes = build_cluster(relocated, relocated.nodes).nodes
     change = stored_locations.LocationChange(
-        recorded.previous_servers, adopted.servers, dict(zip(old_ports, nodes, strict=True))
+        recorded.previous_servers, relocated.servers, dict(zip(old_ports, nodes, strict=True))
     )
-    adopted.settings = {name: change.update_setting(name, value) for name, value in recorded.settings.items()}
+    relocated.settings = {name: change.update_setting(name, value) for name, value in recorded.settings.items()}
     servers = [get_embedded_server(node) for node in nodes]
     stored_locations.update_files(change, servers, account)
     for file in folder.glob("rejoin-*.json"):
@@ -232,26 +234,26 @@ def _adopt(recorded: ClusterState, account: ServerAccount, build_cluster: Cluste
         server.remove_file("postmaster.pid")  # it names the original's postmaster, if that ran during the copy
         rollback = server.state.folder / Path(reconfiguration.ROLLBACK_FILE).name
         stored_locations.update_saved_configuration(change, rollback, account)
-        server.settings = adopted.settings
+        server.settings = relocated.settings
         with contextlib.suppress(ClusterError):  # the next start reports rejected settings, with its advice
             server.write_settings()  # postgresql.conf may include files from the configs/ of the old project folder
         for subscription in stored_locations.update_subscriptions(change, server, is_copy=_has_original(recorded)):
             print_notice(
                 f"{server.state.name}: subscription {subscription} is disabled in this copy. Its publisher is outside "
-                f"cluster {adopted.name}, so it would consume the original's changes. Give it a publisher of its own "
+                f"cluster {relocated.name}, so it would consume the original's changes. Give it a publisher of its own "
                 "with ALTER SUBSCRIPTION … CONNECTION, and then ENABLE it.",
                 stderr=True,
             )
-    OnDemandRelays(adopted.servers, nodes).remove()
-    state.write_cluster_state(paths.clusters_folder(), adopted)
+    OnDemandRelays(relocated.servers, nodes).remove()
+    state.write_cluster_state(paths.clusters_folder(), relocated)
     (folder / _NEW_PORTS_FILE).unlink()
     ports = ", ".join(map(str, new_ports))
     print_notice(
-        f"Cluster {adopted.name} was moved or copied from {_get_previous_folder(recorded)}. It now uses the files in "
+        f"Cluster {relocated.name} was moved or copied from {_get_previous_folder(recorded)}. It now uses the files in "
         f"this folder, and listens on {ports}.",
         stderr=True,
     )
-    return adopted
+    return relocated
 
 
 def _choose_ports(recorded: ClusterState) -> list[int]:

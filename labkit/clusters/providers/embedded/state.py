@@ -174,7 +174,7 @@ def write_cluster_state(clusters: Path, state: ClusterState) -> None:
     folder = get_cluster_folder(clusters, state.name)
     folder.mkdir(parents=True, exist_ok=True)
     content: dict[str, Any] = {"schema": SCHEMA_VERSION, **asdict(state)}
-    assert content["previous_servers"] is None, "a moved cluster must be adopted first"
+    assert content["previous_servers"] is None, "a moved cluster must be relocated first"
     del content["previous_servers"]
     if server_account.is_fallback_folder(state.servers) and not read_creating_folder(folder):
         files.write_atomically(folder / _CREATING_FOLDER_FILE, str(folder))
