@@ -54,6 +54,18 @@ def test_node_reads_private_files_at_each_start_and_leaves_them_private(clone: P
 
 
 @pytest.mark.before_release
+def test_cluster_keeps_its_rows_after_the_clone_is_renamed(clone: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    try:
+        DockerProvider().up(ClusterSpec(NAME, replicas=0)).primary().sql("CREATE TABLE kept AS SELECT 1 AS id")
+        renamed = clone.rename(clone.with_name(f"{clone.name} renamed"))
+        monkeypatch.setattr(paths, "project_folder", lambda: renamed)
+        assert DockerProvider().up(ClusterSpec(NAME, replicas=0)).primary().sql("TABLE kept").id[0] == 1
+        assert not clone.exists()
+    finally:
+        DockerProvider().down(NAME, purge=True)
+
+
+@pytest.mark.before_release
 @pytest.mark.usefixtures("clone")
 def test_example_stack_creates_its_database() -> None:
     try:

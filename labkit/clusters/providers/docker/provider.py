@@ -32,6 +32,7 @@ from labkit.errors import ClusterError
 IMAGE_VARIABLE, DEFAULT_IMAGE = "LABKIT_PG_IMAGE", "postgres:18"
 READY_DEADLINE_S = 120.0
 _SERVER_PORT = 5432
+_WORKING_FOLDER_LABEL = "com.docker.compose.project.working_dir"
 
 
 def read_image_name() -> str:
@@ -219,12 +220,24 @@ def _create_containers(
         file = _password_file_path(spec.name).with_name("compose.json")
         files.write_atomically(file, text, mode=0o600, durable=False)
         command[command.index("--file") + 1] = str(file)
+    elif moved := [node for node, container in engine.containers(spec.name).items() if _mounts_moved_folder(container)]:
+        # Compose does not notice a new path of a config or a secret. The data stays on the volumes.
+        compose_cli.run_compose([*command, "up", "--no-start", "--force-recreate", *moved], environment)
     compose_cli.run_compose([*command, "up", "--no-start", "--quiet-pull", *spec.node_names], environment)
     for node in spec.node_names:
         host_config = engine.container(spec.name, node).attrs["HostConfig"]
         if ignored := " and ".join(container_limits.list_ignored_limits(os.environ, host_config)):
             reason = f"the engine created the container without the limit in {ignored}"
             raise ClusterError(reason, node=node, remedy=make_text_remedy(f"unset {ignored}"))
+
+
+def _mounts_moved_folder(container: Container) -> bool:
+    """Return whether the clone that created a container has moved, so that the engine cannot mount its files."""
+    clone = Path(container.labels.get(_WORKING_FOLDER_LABEL) or paths.project_folder())
+    sources = [Path(mount["Source"]) for mount in container.attrs["Mounts"] if mount["Type"] == "bind"]
+    # Skip the other sources: Docker Desktop may report them as paths in its virtual machine.
+    in_clone = [source for source in sources if source.is_relative_to(clone)]
+    return not all(os.access(path, os.F_OK) for path in (clone, *in_clone))
 
 
 def _assign_ports(engine: Engine, spec: ClusterSpec, containers: Mapping[str, Container]) -> dict[str, int]:
