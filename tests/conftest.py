@@ -35,6 +35,7 @@ pytest_plugins = [
     "fixtures.notebook_cells",
     "fixtures.os_users",
     "fixtures.run_command",
+    "fixtures.slowed_generator",
     "fixtures.synthetic_runs",
 ]
 

@@ -35,6 +35,7 @@ from labkit.loadgen.generator.connections import (
     open_all_connections,
 )
 from labkit.loadgen.generator.live_stats import LiveStatsWriter
+from labkit.loadgen.generator.own_time import OwnTimes, SuspensionDetector
 from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
 from labkit.loadgen.generator.records import RequestRecorder, open_recorder
 from labkit.loadgen.generator.socket_polling import OUT, WAIT_GRANULARITY_NS, minimise_timer_slack
@@ -140,19 +141,18 @@ class LoadEngine:
         start_ns = max(spec.start_ns, wait_for_start())
         while (remaining_ns := start_ns - time.monotonic_ns()) > 0:
             time.sleep(remaining_ns / 1e9)
-        self._start_ns = time.monotonic_ns()
+        self._start_ns, self._suspensions = time.monotonic_ns(), SuspensionDetector()
         self._set_measured_part(self._start_ns + int(spec.warmup_s * 1e9))
         self._start_arrivals()
         if self._shared_warmup_end is not None and spec.max_warmup_s > spec.warmup_s:
             self._wait_for_first_responses(self._shared_warmup_end)
         warmup_end_ns, epoch = self._warmup_end_ns, spec.epoch_ns
         self._run_warmup(warmup_end_ns)
-        cpu_start_ns, wall_start_ns = time.process_time_ns(), time.monotonic_ns()
+        times_before = OwnTimes.read()
         self._loop(until=self._to)
         if self._stopped:
             self._set_measured_part(warmup_end_ns, time.monotonic_ns())
-        elapsed_ns = max(time.monotonic_ns() - wall_start_ns, 1)
-        cpu_percent = 100 * (time.process_time_ns() - cpu_start_ns) / elapsed_ns
+        own_times = OwnTimes.read() - times_before
         self._end_arrivals()
         interrupted = self._stopped
         self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
@@ -162,6 +162,7 @@ class LoadEngine:
             # After a timeout, a connection has a young request, which would pass for progress.
             if self._timeout_ns > _STOP_GRACE_NS and timeouts == self._count_timeouts():
                 self._discard_requests_in_progress()
+        self._suspensions.check()
         self._time_out_remaining_requests()
         self._recorder.flush()
         connections = sum(len(pool.slots) for pool in self._pools)
@@ -172,7 +173,9 @@ class LoadEngine:
             requests=self._recorder.flushed_rows,
             measured=self._recorder.measured,
             dropped=self._sqlstates[records.SQLSTATE_DROPPED],
-            generator_cpu_percent=cpu_percent,
+            generator_cpu_percent=own_times.cpu_percent,
+            generator_idle_fraction=own_times.idle_fraction,
+            suspended_ns=self._suspensions.suspended_ns,
             pool_busy_fraction=self._recorder.busy_ns / max(connections * (self._to - warmup_end_ns), 1),
             late_ns=self._late_ns,
             interrupted=interrupted,
@@ -637,6 +640,7 @@ class LoadEngine:
             self._add_users_up_to(self._get_scheduled_user_count(now), now)
         if is_slow_tick:
             self._next_slow_tick_ns = now + 100_000_000
+            self._suspensions.check()
             self._live_stats.write_if_due(now)
             rejected_ns = getattr(self._transport, "rejected_writes_ns", [])
             report_acknowledged_writes(self._spec, self._recorder, self._reported_records, rejected_ns)

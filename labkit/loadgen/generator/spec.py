@@ -44,6 +44,8 @@ class MultiHostClientSpec:
     balancer_conninfo: str = ""
     name: str = "primary"
     """What the clients search for, such as "primary". The error message shows this name if they find no such node."""
+    initial_connect_timeout_s: float | None = None
+    """The timeout per host before the load starts, if it differs from `connect_timeout_s`."""
 
 
 @dataclass(frozen=True)
@@ -154,8 +156,8 @@ class LoadSpec:
 def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
     """Merge the results of a load's shards. The measurement window is the overlap of the shards' windows.
 
-    CPU usage is that of the busiest shard, because one saturated generator invalidates the measurement. Raises
-    LoadError if a shard started so late that the overlap is less than 90 % of the window.
+    CPU usage and idle time are those of the busiest shard, because one saturated generator invalidates the measurement.
+    Raises LoadError if a shard started so late that the overlap is less than 90 % of the window.
     """
     last_to_start, first_to_end = max(shards, key=lambda s: s.warm_until_ns), min(shards, key=lambda s: s.to_ns)
     longest = max(shard.to_ns - shard.warm_until_ns for shard in shards)
@@ -167,6 +169,7 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
             remedy=make_text_remedy(f"check that there are {len(shards)} free workers, and each reaches the servers"),
         )
     cut_short = [shard.cut_short for shard in shards]
+    idle = [shard.generator_idle_fraction for shard in shards if shard.generator_idle_fraction is not None]
     return LoadStats(
         from_ns=from_ns,
         warm_until_ns=last_to_start.warm_until_ns,
@@ -175,6 +178,8 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
         measured=sum(shard.measured for shard in shards),
         dropped=sum(shard.dropped for shard in shards),
         generator_cpu_percent=max(shard.generator_cpu_percent for shard in shards),
+        generator_idle_fraction=min(idle) if len(idle) == len(shards) else None,
+        suspended_ns=max(shard.suspended_ns for shard in shards),
         pool_busy_fraction=float(np.mean([shard.pool_busy_fraction for shard in shards])),
         late_ns=max(shard.late_ns for shard in shards),
         interrupted=interrupted,

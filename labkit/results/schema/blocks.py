@@ -174,6 +174,10 @@ class LoadStats(StoredModel):
     measured: int = 0  # requests completed in the measured part
     dropped: int = 0  # open loop only: requests that were never sent
     generator_cpu_percent: float  # % of one core while measuring; with several generators, the highest value
+    # The share of the measured part in which the generator was idle: it neither ran nor waited for a core. With several
+    # generators, the lowest value. None in older runs, for k6 and imports, and on systems other than Linux.
+    generator_idle_fraction: float | None = None
+    suspended_ns: int = 0  # how long the generator was suspended, as by Ctrl-Z; with several, the highest value
     pool_busy_fraction: float  # share of connection time with a request in flight, in the measured part
     late_ns: int = 0  # open loop only: the most that the generator fell behind its request schedule
     interrupted: bool = False
