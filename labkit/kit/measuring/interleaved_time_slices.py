@@ -193,14 +193,14 @@ def _record_result(run: Run, result: InterleavedResult) -> InterleavedResult:
 def _connect_arms(
     reads: PreparedLoad, loads: Mapping[str, LoadSpec], during_warmup: Callable[[], None]
 ) -> Iterator[float]:
-    """Keep the connections of all arms open in the load generator, and yield the slowest arm's service time."""
-    spec = ArmLoads(loads, layout.make_stop_file_path(reads.run.path))
+    """Keep the connections of all arms open in the load generators, and yield the slowest arm's service time."""
+    spec = ArmLoads(loads, layout.make_stop_file_path(reads.run.path), reads.shards_in_turns)
     try:
-        yield max(reads.generators.run_job(interleaving.connect_arms, spec, during_warmup).values())
+        yield max(reads.generators.run_on_each_worker(interleaving.connect_arms, spec, during_warmup))
     finally:
         if reads.generators.are_workers_alive():
             with contextlib.suppress(LoadError):
-                reads.generators.run_job(interleaving.disconnect_arms, spec, lambda: None)
+                reads.generators.run_on_each_worker(interleaving.disconnect_arms, spec)
 
 
 def _divide_into_turns(duration_s: float, shortest_s: float, *, has_quota: bool) -> tuple[int, float]:
@@ -287,8 +287,8 @@ def _explain_why_not_interleavable(reads: PreparedLoad, arms: Arms, p: Interleav
     arrivals, generators = arms[0].arrivals, reads.generators
     if not isinstance(arrivals, ClosedLoop) or arrivals.think_s or arrivals.stages:
         return "a load with a rate, a think time or stages cannot be interleaved in time slices"
-    if generators.shards > 1 or generators.uses_external_generator or not generators.is_local:
-        return "interleaved turns need one local process of labkit's load generator"
+    if generators.uses_external_generator or not generators.is_local:
+        return "interleaved turns need labkit's own load generators on this machine"
     if arms[0].load.writes:
         return "the replicas would replay one arm's writes during the other arm's turns"
     arm_nodes = [arm.target_provider for arm in arms if isinstance(arm.target_provider, ServingNodes)]

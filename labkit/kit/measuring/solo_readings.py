@@ -78,10 +78,10 @@ class SoloReader:
 
         load = dataclasses.replace(load, warmup_s=0.0, duration_s=_MAX_LOAD_S)
         try:
-            stats = self._generators.run_job(interleaving.run_arm_alone, load, lambda: None, read_and_stop_load)
+            shards = self._generators.run_on_each_worker(interleaving.run_arm_alone, load, on_start=read_and_stop_load)
         finally:
             stop_file.unlink(missing_ok=True)
-        if not readings or not stats.interrupted:
+        if not readings or not all(shard.interrupted for shard in shards):
             raise LoadError("memory and connections could not be read while the load ran")
         return readings
 

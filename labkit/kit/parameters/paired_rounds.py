@@ -63,7 +63,7 @@ class InterleavingParameters(ReadLoadParameters):
     @property
     def can_be_interleaved(self) -> bool:
         """Whether this load can be paused and resumed, which alternating the arms in time slices requires."""
-        return self.generator_count == 1
+        return True
 
     @property
     def measured_in_turns_s(self) -> float:

@@ -131,6 +131,12 @@ class BlockRunner:
     waits_folder: Path | None = field(default=None, kw_only=True)
     prolongs_warmup: bool = field(default=False, kw_only=True)
     """Whether a constant number of users warms up for longer than `warmup_s`, until each has had a response."""
+    has_one_generator_in_turns: bool = field(default=False, kw_only=True)
+    """Whether one generator runs the turns alone, because their load is too small to share."""
+
+    @property
+    def shards_in_turns(self) -> int:
+        return 1 if self.has_one_generator_in_turns else self.generators.shards
 
     def with_fixed_warmup(self, warmup_s: float) -> Self:
         """Return a copy whose blocks warm up for exactly this time."""
@@ -142,6 +148,10 @@ class BlockRunner:
         if not self.prolongs_warmup or isinstance(planned.arrivals, OpenLoop) or planned.arrivals.stages:
             return 0.0
         return min(planned.duration_s, _MAX_WARMUP_SHARE_OF_TIMEOUT * self.timeout_s)
+
+    def _list_live_files(self, spec: LoadSpec, cell: BlockSchedulePosition) -> list[Path]:
+        shards = spec.split(self.generators.shards if cell.batch is None else self.shards_in_turns)
+        return [shard.live_file for shard in shards if shard.live_file]
 
     def on_block_start(self, from_ns: int, to_ns: int) -> None:
         """Called with the measurement window in monotonic ns when the load starts, and again if the window moves."""
@@ -183,7 +193,7 @@ class BlockRunner:
             spec = replace(spec, workload=inserts, write_log=layout.write_log_path(run.path, block_number))
         if isinstance(serving, RoutingStrategy):
             spec = serving.apply_routing(spec)
-        files = [shard.live_file for shard in spec.split(self.generators.shards) if shard.live_file]
+        files = self._list_live_files(spec, cell)
         if live:
             live.begin_block(cell, planned.arrivals, files)
         length_s, began, progress_before_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.completed_units
@@ -223,7 +233,8 @@ class BlockRunner:
             if cell.batch is None:
                 shards = self.generators.run_sharded_load(spec, show_progress, on_start, on_warmup_end)
             else:
-                shards = [self.generators.run_job(run_turn, Turn(cell.arm, spec), show_progress, on_turn_start)]
+                turn = Turn(cell.arm, spec, self.shards_in_turns)
+                shards = self.generators.run_on_each_worker(run_turn, turn, show_progress, on_turn_start)
         except LoadInterrupted as interrupt:
             if interrupt.results:
                 run.record_blocks(build_block_record(run, spec, cell, interrupt.results, **extra))

@@ -23,6 +23,7 @@ from psycopg import pq
 
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.acknowledged_writes import report_acknowledged_writes
+from labkit.loadgen.generator.agreed_time import NOTICE_NS, AgreedTime
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.generator.client_pools import build_connection_pools
 from labkit.loadgen.generator.connections import (
@@ -46,7 +47,6 @@ from labkit.loadgen.generator.target_selection import (
     build_node_picker_factory,
 )
 from labkit.loadgen.generator.transports import create_transport
-from labkit.loadgen.generator.warmup import WARMUP_NOTICE_NS, SharedWarmupEnd
 from labkit.loadgen.generator.wire_protocol import LEFT_TO_LIBPQ, NO_KNOWN_RESPONSE
 from labkit.loadgen.generator.write_log_writer import open_write_log
 from labkit.results.schema import TIMEOUT_SQLSTATES, LoadStats
@@ -65,7 +65,7 @@ _TUPLES_OK = int(pq.ExecStatus.TUPLES_OK)
 
 
 def run_load(
-    spec: LoadSpec, wait_for_start: Callable[[], int] = lambda: 0, warmup_end: SharedWarmupEnd | None = None
+    spec: LoadSpec, wait_for_start: Callable[[], int] = lambda: 0, warmup_end: AgreedTime | None = None
 ) -> LoadStats:
     """Run one load in this thread and return its result. Raises LoadError.
 
@@ -90,7 +90,7 @@ def make_stop_check(stop_file: Path | None) -> Callable[[], bool]:
 class LoadEngine:
     """The event loop of one load, with its connection pools, virtual users and timers."""
 
-    def __init__(self, spec: LoadSpec, recorder: RequestRecorder, warmup_end: SharedWarmupEnd | None = None) -> None:
+    def __init__(self, spec: LoadSpec, recorder: RequestRecorder, warmup_end: AgreedTime | None = None) -> None:
         self._spec, self._shared_warmup_end = spec, warmup_end
         self._by_fd: dict[int, ConnectionSlot] = {}
         self._transport = create_transport(spec)
@@ -141,7 +141,7 @@ class LoadEngine:
         start_ns = max(spec.start_ns, wait_for_start())
         while (remaining_ns := start_ns - time.monotonic_ns()) > 0:
             time.sleep(remaining_ns / 1e9)
-        self._start_ns, self._suspensions = time.monotonic_ns(), SuspensionDetector()
+        self._start_ns, self._suspensions = self._choose_start_ns(start_ns), SuspensionDetector()
         self._set_measured_part(self._start_ns + int(spec.warmup_s * 1e9))
         self._start_arrivals()
         if self._shared_warmup_end is not None and spec.max_warmup_s > spec.warmup_s:
@@ -195,6 +195,11 @@ class LoadEngine:
         if self._write_log is not None:
             self._write_log.close()
 
+    def _choose_start_ns(self, planned_ns: int) -> int:
+        """Return the time from which the warm-up counts, once the planned start (0 for none) has passed."""
+        del planned_ns
+        return time.monotonic_ns()
+
     def _use_recorder(self, recorder: RequestRecorder) -> None:
         self._recorder, self._live_stats = recorder, LiveStatsWriter(self._spec.live_file, recorder)
         if self._spec.policy == "latency-weighted":
@@ -204,21 +209,20 @@ class LoadEngine:
         self._warmup_end_ns, self._to = from_ns, to_ns or from_ns + int(self._spec.duration_s * 1e9)
         self._recorder.window = (from_ns - self._spec.epoch_ns, self._to - self._spec.epoch_ns)
 
-    def _wait_for_first_responses(self, shared: SharedWarmupEnd) -> None:
+    def _wait_for_first_responses(self, shared: AgreedTime) -> None:
         """Run the load until every user of every shard has had a response, and postpone the measured part if needed."""
         earliest_ns, latest_ns = self._warmup_end_ns, self._start_ns + int(self._spec.max_warmup_s * 1e9)
         all_started_ns = max(self._timers, default=self._start_ns) + 1
-
-        def run_while(condition: Callable[[], bool], until: int) -> None:
-            while not self._stopped and (now := time.monotonic_ns()) < until and condition():
-                self._loop(until=min(now + 2 * _TICK_NS, until))  # long enough to include a tick
-
         self._set_measured_part(latest_ns)
-        self._loop(until=min(all_started_ns, latest_ns - WARMUP_NOTICE_NS))
-        run_while(lambda: self._has_requests_older_than(all_started_ns), latest_ns - WARMUP_NOTICE_NS)
-        shared.propose(max(earliest_ns, min(time.monotonic_ns() + WARMUP_NOTICE_NS, latest_ns)))
-        run_while(lambda: shared.agreed_ns is None, latest_ns)
+        self._loop(until=min(all_started_ns, latest_ns - NOTICE_NS))
+        self._run_while(lambda: self._has_requests_older_than(all_started_ns), latest_ns - NOTICE_NS)
+        shared.propose(max(earliest_ns, min(time.monotonic_ns() + NOTICE_NS, latest_ns)))
+        self._run_while(lambda: shared.agreed_ns is None, latest_ns)
         self._set_measured_part(shared.agreed_ns or latest_ns)
+
+    def _run_while(self, condition: Callable[[], bool], until: int) -> None:
+        while not self._stopped and (now := time.monotonic_ns()) < until and condition():
+            self._loop(until=min(now + 2 * _TICK_NS, until))  # long enough to include a tick
 
     def _has_requests_older_than(self, time_ns: int) -> bool:
         return any(

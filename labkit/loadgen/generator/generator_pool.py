@@ -20,7 +20,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import BrokenExecutor, Executor, Future
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from multiprocessing.sharedctypes import Synchronized
 from multiprocessing.synchronize import Barrier
@@ -30,17 +30,17 @@ from typing import Any, NoReturn, Protocol, Self, TypeVar
 import numpy as np
 from psycopg import pq
 
-from labkit._internal import files
+from labkit._internal import files, interrupts
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.system.worker_pool import MULTIPROCESSING_CONTEXT, WorkerPool
 from labkit.errors import LoadError
+from labkit.loadgen.generator.agreed_time import AgreedTime
 from labkit.loadgen.generator.clock_offsets import ClockOffset, find_own_clock_offset, measure_clock_offsets
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.records import list_mixed_names
 from labkit.loadgen.generator.single_execution import get_start_delay_ns, list_worker_death_errors, submit_once
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import uses_http
-from labkit.loadgen.generator.warmup import SharedWarmupEnd
 from labkit.loadgen.workloads.base import HttpWorkload, Workload
 from labkit.results.schema import LoadStats
 
@@ -80,6 +80,37 @@ class LoadInterrupted(KeyboardInterrupt):
     def __init__(self, results: Sequence[LoadStats]) -> None:
         self.results = list(results)
         super().__init__()
+
+
+@dataclass(frozen=True)
+class SharedStall:
+    """A stall at the end of a turn, as the shards agree on it. A shard that has seen no stall proposes 0 as `seen`."""
+
+    seen: AgreedTime
+    end: AgreedTime
+
+
+@dataclass(frozen=True)
+class LocalWorker:
+    """A local worker process, as a job of `GeneratorPool.run_on_each_worker` sees it."""
+
+    index: int
+    """The worker's number, from 0. It is the same in all jobs."""
+    stall: SharedStall
+    _barrier: Barrier
+
+    def wait_for_others(self, extra_timeout_s: float = 0.0) -> int:
+        """Wait until all workers call this, and return a common start time; 0 if there is no other worker."""
+        return _wait_at_barrier(extra_timeout_s) if self.count > 1 else 0
+
+    @property
+    def count(self) -> int:
+        """The number of workers in the pool."""
+        return self._barrier.parties
+
+    @property
+    def has_other_failed(self) -> bool:
+        return self._barrier.broken
 
 
 class GeneratorPool:
@@ -123,14 +154,15 @@ class GeneratorPool:
         self._run_load = run
         self._closing = False
         self._starting: list[Future[int]] = []
-        self._preloading: Future[None] | None = None
+        self._preloading: list[Future[None]] = []
         self._background_jobs: list[tuple[Future[Any], StoppableSpec]] = []
         self._initialised: list[tuple[Workload, bool]] = []
         self._barrier = MULTIPROCESSING_CONTEXT.Barrier(processes, _set_start_time)
         self._start_ns = MULTIPROCESSING_CONTEXT.Value("q")
-        self._warmup_end = SharedWarmupEnd(MULTIPROCESSING_CONTEXT, processes)
+        self._warmup_end = AgreedTime(MULTIPROCESSING_CONTEXT, processes)
+        self._stall = SharedStall(*(AgreedTime(MULTIPROCESSING_CONTEXT, processes) for _ in range(2)))
         self._executor = executor or WorkerPool(
-            processes, _init_worker, self._barrier, self._start_ns, self._warmup_end
+            processes, _init_worker, self._barrier, self._start_ns, self._warmup_end, self._stall
         )
         if self.is_local:
             with _block_sigint():
@@ -145,9 +177,10 @@ class GeneratorPool:
         self.pids = sorted({future.result() for future in self._starting})
 
     def preload(self, workloads: Sequence[Workload]) -> None:
-        """Let a single local worker compute the workloads' ids and names in the background, before its first load."""
-        if self.is_local and self.shards == 1:
-            self._preloading = self._executor.submit(_preload_workloads, workloads)
+        """Let the local workers compute the workloads' ids and names in the background, before their first load."""
+        if self.is_local:
+            with interrupts.defer_interrupts():
+                self._preloading = [self._executor.submit(_preload_workloads, workloads) for _ in range(self.shards)]
 
     def are_workers_alive(self) -> bool:
         """Return whether the workers can still take a load."""
@@ -277,21 +310,54 @@ class GeneratorPool:
 
         `on_start` gets the time that a local worker passes to `publish_start_time`.
         """
+        return self._run_jobs(run, spec, 1, while_waiting, on_start)[0]
+
+    def run_on_each_worker(
+        self,
+        run: Callable[[S, LocalWorker], T | None],
+        spec: S,
+        while_waiting: Callable[[], None] = lambda: None,
+        on_start: Callable[[int], None] | None = None,
+    ) -> list[T]:
+        """Run `run(spec, worker)` once on each local worker, like `run_job`. Return the results that are not None.
+
+        `run` must call `worker.wait_for_others`, so that no worker can take two of the jobs.
+        """
+        self._stall.seen.reset()
+        self._stall.end.reset()
+        try:
+            results = dict(self._run_jobs(partial(_run_as_worker, run), spec, self.shards, while_waiting, on_start))
+        finally:
+            if self._barrier.broken:
+                self._barrier.reset()
+        return [result for index in range(self.shards) if (result := results[index]) is not None]
+
+    def _run_jobs(
+        self,
+        run: Callable[[S], T],
+        spec: S,
+        count: int,
+        while_waiting: Callable[[], None],
+        on_start: Callable[[int], None] | None,
+    ) -> list[T]:
         if on_start:
             self._start_ns.value = 0
-        future = self.submit_job(run, spec)
+        futures: list[Future[T]] = []
         try:
-            if on_start and (start_ns := self._wait_for_start_time([future])):
+            with interrupts.defer_interrupts():  # Jobs would wait at the barrier for one that was never submitted.
+                futures += [self.submit_job(run, spec) for _ in range(count)]
+            if on_start and (start_ns := self._wait_for_start_time(futures)):
                 on_start(start_ns)
-            while concurrent.futures.wait([future], timeout=0.25).not_done:
+            while concurrent.futures.wait(futures, timeout=0.25).not_done:
                 while_waiting()
-            return future.result()
+            _raise_root_cause(futures)
+            return [future.result() for future in futures]
         except list_worker_death_errors() as error:
             raise self._handle_worker_death() from error
         except KeyboardInterrupt:
             if spec.stop_file is not None:
                 spec.stop_file.touch()
-                if concurrent.futures.wait([future], timeout=_STOP_TIMEOUT_S).done:
+                if not concurrent.futures.wait(futures, timeout=_STOP_TIMEOUT_S).not_done:
                     spec.stop_file.unlink()
             raise
 
@@ -326,7 +392,7 @@ class GeneratorPool:
                 self._closing = True
                 if not self.are_workers_alive():
                     self.kill()  # after a worker dies, the executor sends the others SIGTERM, which they ignore
-                elif self._preloading is not None and not self._preloading.done():
+                elif not all(future.done() for future in self._preloading):
                     with contextlib.suppress(BrokenExecutor):
                         self.wait_ready()
                     self.kill()  # No load has run yet, and a large dataset would take minutes.
@@ -377,13 +443,27 @@ class _OtherShardFailed(LoadError):
 
 def _run_local_shard(spec: LoadSpec) -> LoadStats:
     """Run one worker's share of a load on this machine. All workers start once the last one has connected."""
+    with _release_others_on_error():
+        return run_load(spec, _wait_at_barrier, _warmup_end)
+
+
+def _run_as_worker(run: Callable[[S, LocalWorker], T], spec: S) -> tuple[int, T]:
+    assert _barrier is not None
+    assert _stall is not None
+    with _release_others_on_error():
+        return _worker_index, run(spec, LocalWorker(_worker_index, _stall, _barrier))
+
+
+@contextlib.contextmanager
+def _release_others_on_error() -> Iterator[None]:
+    """Break the barrier if the with-block raises, so that the other workers do not wait for this one."""
     assert _barrier is not None
     try:
-        return run_load(spec, _wait_at_barrier, _warmup_end)
+        yield
     except threading.BrokenBarrierError:
         raise _OtherShardFailed("another shard of the load could not start") from None
     except BaseException:
-        _barrier.abort()  # release the other shards from the barrier
+        _barrier.abort()
         raise
 
 
@@ -452,7 +532,9 @@ def _store_shard_result(outcome: LoadStats | tuple[LoadStats, bytes, bytes], spe
 # Set in each local worker: the pool's barrier, and the times that all workers share.
 _barrier: Barrier | None = None
 _start_ns: Synchronized[int] | None = None
-_warmup_end: SharedWarmupEnd | None = None
+_warmup_end: AgreedTime | None = None
+_stall: SharedStall | None = None
+_worker_index = 0
 _BARRIER_TIMEOUT_S = 60.0
 _START_DELAY_NS = 20_000_000  # the time allowed for all workers to wake up from the barrier
 
@@ -470,10 +552,10 @@ def _block_sigint() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-def _init_worker(barrier: Barrier, start: Synchronized[int], warmup_end: SharedWarmupEnd) -> None:
+def _init_worker(barrier: Barrier, start: Synchronized[int], warmup_end: AgreedTime, stall: SharedStall) -> None:
     """Set up a worker process: leave SIGINT and SIGTERM to the parent, and exit when the parent does."""
-    global _barrier, _start_ns, _warmup_end
-    _barrier, _start_ns, _warmup_end = barrier, start, warmup_end
+    global _barrier, _start_ns, _warmup_end, _stall
+    _barrier, _start_ns, _warmup_end, _stall = barrier, start, warmup_end, stall
     gc.freeze()  # Exclude imported objects from the garbage collections that run before each load and at exit.
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signal_number, signal.SIG_IGN)
@@ -500,7 +582,7 @@ def publish_start_time(start_ns: int) -> None:
         _start_ns.value = start_ns
 
 
-def _wait_at_barrier() -> int:
+def _wait_at_barrier(extra_timeout_s: float = 0.0) -> int:
     """Wait for all workers and return the common start time.
 
     A waiting worker cannot take a second task, so n tasks that call this function run on n different workers.
@@ -508,7 +590,7 @@ def _wait_at_barrier() -> int:
     if _barrier is None or _start_ns is None:
         time.sleep(0.05)  # Remote workers have no barrier, so stay busy to make the next task go to another worker.
         return 0
-    _barrier.wait(_BARRIER_TIMEOUT_S)
+    _barrier.wait(_BARRIER_TIMEOUT_S + extra_timeout_s)
     return _start_ns.value
 
 
@@ -529,6 +611,8 @@ def _preload_workloads(workloads: Sequence[Workload]) -> None:
 
 
 def _wait_for_workers_and_get_pid() -> int:
-    """Return the worker's PID once all workers have started. As a side effect, the worker imports this module."""
-    _wait_at_barrier()
+    """Number the worker, and return its PID, once all workers have started. The worker also imports this module."""
+    global _worker_index
+    assert _barrier is not None
+    _worker_index = _barrier.wait(_BARRIER_TIMEOUT_S)
     return os.getpid()

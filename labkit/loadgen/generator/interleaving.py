@@ -3,6 +3,8 @@
 A machine's speed drifts within seconds, so arms that are measured one after the other run under different conditions.
 If they alternate several times a second, the drift affects them alike. New connections would be cold for most of such
 a turn, so each arm's load engine stays in the generator process from `connect_arms` until `disconnect_arms`.
+
+Several generators each keep one shard of every arm. They start a turn together, and measure exactly the same period.
 """
 
 from __future__ import annotations
@@ -17,10 +19,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from labkit.loadgen.generator import records
+from labkit.loadgen.generator.agreed_time import NOTICE_NS
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.connections import BUSY
 from labkit.loadgen.generator.engine import LoadEngine, make_stop_check
-from labkit.loadgen.generator.generator_pool import publish_start_time
+from labkit.loadgen.generator.generator_pool import LocalWorker, publish_start_time
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.results.schema import TURN_LEAD_OUT_NS, LoadStats
 
@@ -31,7 +34,9 @@ _MAX_PROBES, _MAX_PROBING_S = 4, 2.0
 _SLOW_REQUEST_NS, _MAX_SLOW_TIME_SHARE = 150_000_000, 0.1
 """Requests this slow do not reach a steady state within a turn. They may take up only this share of the busy time."""
 _STALL_NS = 200_000_000  # A request that outlasts the lead-out by this time has stalled. A CPU quota delays it less.
-_STALL_POLL_NS = 10_000_000
+_VOTE_POLL_S = 0.001
+_AGREEMENT_NS = 1_000_000_000  # how long a shard waits for the others, after the requests of a stall have timed out
+_MAX_TIMEOUTS_PER_WARMUP = 5  # on a node that hangs, an arm's warm-up ends within this many request timeouts
 
 
 @dataclass(frozen=True)
@@ -40,6 +45,8 @@ class ArmLoads:
 
     loads: Mapping[str, LoadSpec]
     stop_file: Path | None
+    shards: int = 1
+    """The number of workers that share each load: all workers of the pool, or 1."""
 
 
 @dataclass(frozen=True)
@@ -48,6 +55,7 @@ class Turn:
 
     arm: str
     load: LoadSpec
+    shards: int = 1
 
     @property
     def stop_file(self) -> Path | None:
@@ -65,6 +73,7 @@ class _ResumableEngine(LoadEngine):
     def __init__(self, spec: LoadSpec) -> None:
         super().__init__(spec, _create_discarding_recorder(spec))
         self._waited_ns: list[list[int]] = [[] for _ in self._pools]
+        self._worker: LocalWorker | None = None  # set during a turn that other shards take too
 
     def warm_up(self, should_stop: Callable[[], bool]) -> float:
         """Run the load without recording it, and return the seconds for which a request occupies a connection.
@@ -90,11 +99,26 @@ class _ResumableEngine(LoadEngine):
             self.run_turn(settling, _create_discarding_recorder(settling), should_stop)
         return service_s
 
-    def run_turn(self, spec: LoadSpec, recorder: records.RequestRecorder, should_stop: Callable[[], bool]) -> LoadStats:
-        """Run the load with the times of `spec`. A node that has gone down meanwhile gives failed requests."""
+    def run_turn(
+        self,
+        spec: LoadSpec,
+        recorder: records.RequestRecorder,
+        should_stop: Callable[[], bool],
+        wait_for_start: Callable[[], int] = lambda: 0,
+        worker: LocalWorker | None = None,
+    ) -> LoadStats:
+        """Run the load with the times of `spec`. A node that has gone down meanwhile gives failed requests.
+
+        With `worker`, a stall in the shard of any worker extends the measured part of all.
+        """
+        self._worker = worker
         self._spec, self._sqlstates, self._problems, self._last_sent_count = spec, Counter(), {}, 0
         self._use_recorder(recorder)
-        return self.measure(lambda: 0, should_stop)
+        return self.measure(wait_for_start, should_stop)
+
+    def _choose_start_ns(self, planned_ns: int) -> int:
+        """Keep the common start, so that a shard that wakes late has a shorter lead-in, and the same measured part."""
+        return planned_ns or time.monotonic_ns()
 
     def _start_arrivals(self) -> None:
         publish_start_time(self._start_ns)
@@ -126,9 +150,21 @@ class _ResumableEngine(LoadEngine):
             for pool, starts in zip(self._pools, withdrawn_starts, strict=True)
         )
         self._loop(until=time.monotonic_ns() + _STALL_NS, drain=True)
-        if (self._outstanding or has_unresponsive_node) and not self._stopped:
+        if self._has_any_shard_stalled(bool(self._outstanding) or has_unresponsive_node) and not self._stopped:
             self._extend_measured_part(withdrawn_starts)
             self._run_lead_out()
+
+    def _has_any_shard_stalled(self, has_stalled: bool) -> bool:
+        """Report whether this shard has stalled, and wait for the reports of the others, whose turns end as well."""
+        if self._worker is None:
+            return has_stalled
+        seen = self._worker.stall.seen
+        seen.propose(time.monotonic_ns() if has_stalled else 0)
+        while seen.agreed_ns is None and not self._worker.has_other_failed and not self._should_stop():
+            time.sleep(_VOTE_POLL_S)
+            self._suspensions.check()
+        self._stopped |= self._should_stop()
+        return bool(seen.agreed_ns)
 
     def _run_lead_out(self) -> list[list[int]]:
         """Save the queues and run the lead-out. Then withdraw the unsent requests, and return their start times."""
@@ -146,43 +182,70 @@ class _ResumableEngine(LoadEngine):
         """Resume the load until every request that has waited for a stalled node has completed or timed out."""
         resumed_ns = time.monotonic_ns()
         self._waited_ns = [[resumed_ns - start for start in starts] for starts in withdrawn_starts]
-        self._set_measured_part(self._warmup_end_ns, resumed_ns + self._timeout_ns + _STALL_NS)
+        timed_out_ns = resumed_ns + self._timeout_ns + _STALL_NS
+        self._set_measured_part(self._warmup_end_ns, timed_out_ns + _AGREEMENT_NS)
         self._restore_queues()
-        while not self._stopped and time.monotonic_ns() < self._to and self._has_requests_older_than(resumed_ns):
-            self._loop(until=time.monotonic_ns() + _STALL_POLL_NS)
-        self._set_measured_part(self._warmup_end_ns, time.monotonic_ns())
+        self._run_while(lambda: self._has_requests_older_than(resumed_ns), timed_out_ns)
+        self._set_measured_part(self._warmup_end_ns, self._run_until_all_shards_recover())
+
+    def _run_until_all_shards_recover(self) -> int:
+        """Keep up the load until the stall is over in every shard, and return that time."""
+        if self._worker is None:
+            return time.monotonic_ns()
+        end = self._worker.stall.end
+        end.propose(time.monotonic_ns() + NOTICE_NS)
+        self._run_while(lambda: end.agreed_ns is None, self._to)
+        end_ns = end.agreed_ns or time.monotonic_ns()
+        self._loop(until=end_ns)
+        return min(end_ns, time.monotonic_ns())
 
 
 _engines: dict[str, _ResumableEngine] = {}
 """The connected arms of this generator process."""
 
 
-def connect_arms(arms: ArmLoads) -> dict[str, float]:
-    """Open the connections of all arms, warm them up, and return each arm's service time. Raises LoadError."""
+def connect_arms(arms: ArmLoads, worker: LocalWorker) -> float | None:
+    """Connect a worker's shard of every arm, warm them up, and return the longest service time. Raises LoadError."""
+    worker.wait_for_others()
+    if worker.index >= arms.shards:
+        return None
     for arm, load in arms.loads.items():
-        _engines[arm] = _ResumableEngine(load)
+        _engines[arm] = _ResumableEngine(load.split(arms.shards)[worker.index])
         _engines[arm].connect()
+    service_s = 0.0
     with records.disable_garbage_collection():
-        return {arm: _engines[arm].warm_up(make_stop_check(arms.stop_file)) for arm in arms.loads}
+        for arm, load in arms.loads.items():
+            if arms.shards > 1:  # The service time depends on the load of all shards.
+                worker.wait_for_others(_MAX_TIMEOUTS_PER_WARMUP * load.timeout_s)
+            service_s = max(service_s, _engines[arm].warm_up(make_stop_check(arms.stop_file)))
+    return service_s
 
 
-def run_turn(turn: Turn) -> LoadStats:
-    """Run and record one turn of an arm that `connect_arms` has connected."""
-    with records.open_recorder(turn.load) as recorder, records.disable_garbage_collection():
-        return _engines[turn.arm].run_turn(turn.load, recorder, make_stop_check(turn.stop_file))
+def run_turn(turn: Turn, worker: LocalWorker) -> LoadStats | None:
+    """Run and record a worker's shard of one turn of an arm that `connect_arms` has connected."""
+    if worker.index >= turn.shards:
+        worker.wait_for_others()
+        return None
+    load, should_stop = turn.load.split(turn.shards)[worker.index], make_stop_check(turn.stop_file)
+    with records.open_recorder(load) as recorder, records.disable_garbage_collection():
+        engine = _engines[turn.arm]
+        return engine.run_turn(load, recorder, should_stop, worker.wait_for_others, worker if turn.shards > 1 else None)
 
 
-def disconnect_arms(arms: ArmLoads) -> None:
-    """Close the connections of the arms."""
+def disconnect_arms(arms: ArmLoads, worker: LocalWorker) -> None:
+    """Close a worker's connections of the arms."""
+    worker.wait_for_others()
     for arm in arms.loads.keys() & _engines.keys():
         _engines.pop(arm).close()
 
 
-def run_arm_alone(load: LoadSpec) -> LoadStats:
-    """Connect one arm, run its load without recording it, and disconnect. Raises LoadError."""
-    with contextlib.closing(_ResumableEngine(load)) as engine:
+def run_arm_alone(load: LoadSpec, worker: LocalWorker) -> LoadStats:
+    """Connect a worker's shard of one arm, run it without recording it, and disconnect. Raises LoadError."""
+    shard = load.split(worker.count)[worker.index]
+    with contextlib.closing(_ResumableEngine(shard)) as engine:
         engine.connect()
-        return engine.run_turn(load, _create_discarding_recorder(load), make_stop_check(load.stop_file))
+        should_stop = make_stop_check(load.stop_file)
+        return engine.run_turn(shard, _create_discarding_recorder(shard), should_stop, worker.wait_for_others)
 
 
 def _create_discarding_recorder(spec: LoadSpec) -> records.RequestRecorder:

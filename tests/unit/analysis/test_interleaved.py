@@ -33,7 +33,7 @@ pytestmark = pytest.mark.slow
         ({"quick": True, "rounds": 4}, False),
         ({"comparison": "rounds"}, False),
         ({"rate": 100}, False),
-        ({"processes": 2}, False),
+        ({"processes": 2}, True),
         ({"within_percent": 5}, False),
         ({"arms": PRIMARY_ONLY}, False),
     ],

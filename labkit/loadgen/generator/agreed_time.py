@@ -1,15 +1,15 @@
-"""The end of a warm-up that lasts until every user has had a response, shared by the local shards of a load."""
+"""A time on which the local shards of a load agree while it runs, such as the end of its warm-up."""
 
 from __future__ import annotations
 
 from multiprocessing.context import BaseContext
 
-WARMUP_NOTICE_NS = 50_000_000
-"""A warm-up's end is set this far ahead, so that all shards and the metrics sampler learn of it in time."""
+NOTICE_NS = 50_000_000
+"""A shard proposes a time this far ahead, so that all shards and the metrics sampler learn of it in time."""
 
 
-class SharedWarmupEnd:
-    """The monotonic time at which a load's warm-up ends: the latest of the times that its shards propose."""
+class AgreedTime:
+    """The latest of the monotonic times that the shards of a load propose."""
 
     def __init__(self, context: BaseContext, shards: int) -> None:
         self._shards = shards
@@ -20,13 +20,13 @@ class SharedWarmupEnd:
         """Forget the proposals of the previous load."""
         self._proposals.value = self._latest_ns.value = 0
 
-    def propose(self, end_ns: int) -> None:
-        """Record the earliest end that suits one shard. Each shard calls this once."""
+    def propose(self, time_ns: int) -> None:
+        """Record the earliest time that suits one shard. Each shard calls this once."""
         with self._lock:
-            self._latest_ns.value = max(self._latest_ns.value, end_ns)
+            self._latest_ns.value = max(self._latest_ns.value, time_ns)
             self._proposals.value += 1
 
     @property
     def agreed_ns(self) -> int | None:
-        """The end of the warm-up; None until every shard has made its proposal."""
+        """The latest proposal; None until every shard has made one."""
         return int(self._latest_ns.value) if self._proposals.value == self._shards else None
