@@ -37,10 +37,14 @@ USERS    ?=
 VUS      ?=
 DURATION ?=
 PARAMS    = $(if $(USERS),-p users=$(USERS)) $(if $(VUS),-p vus=$(VUS)) $(if $(DURATION),-p duration_s=$(DURATION))
+# The number of load generators. If empty, there is one for every four cores.
+PROCESSES ?=
+PARAMS   += $(if $(PROCESSES),-p processes=$(PROCESSES))
 
-# `make notebook-report` takes the same three, and PROVIDER. If empty, the value comes from lab 1's first code cell.
+# `make notebook-report` takes the same four, and PROVIDER. If empty, the value comes from lab 1's first code cell.
 PROVIDER ?=
 LAB_PARAMS = $(if $(USERS),-p users $(USERS)) $(if $(VUS),-p vus $(VUS)) $(if $(DURATION),-p duration_s $(DURATION)) $(if $(PROVIDER),-p provider $(PROVIDER))
+LAB_PARAMS += $(if $(PROCESSES),-p processes $(PROCESSES))
 PAPERMILL  = $(VENV_PATH) $(BIN)/papermill
 
 # A virtual environment stores absolute paths, so in a moved or copied clone its commands fail or run the original's labkit.
@@ -54,9 +58,9 @@ RELOCATE := $(if $(REBUILD),,$(if $(wildcard $(VENV)/lib/*/site-packages/*.dist-
 .PHONY: help report docker-report notebook-report lab site unit test test-more test-all coverage walks check generated bench bench-speed sample example-report evidence release clean install install-dev
 
 help:
-	@echo "make report   measure, and write one HTML file   (USERS=1000000 VUS=1000 DURATION=300: as large as the original)"
+	@echo "make report   measure, and write one HTML file   (USERS=1000000 VUS=1000 DURATION=300: as large as the original; PROCESSES=4: load generators)"
 	@echo "make docker-report   the same in containers; needs Docker with Compose"
-	@echo "make notebook-report   run lab 1 under papermill, and export it as one HTML file   (PROVIDER=docker; USERS, VUS and DURATION as above)"
+	@echo "make notebook-report   run lab 1 under papermill, and export it as one HTML file   (PROVIDER=docker; USERS, VUS, DURATION and PROCESSES as above)"
 	@echo "make lab      JupyterLab on this machine only, on your copies of the notebooks; prints its address with the token"
 	@echo "make site     lessons, manual and recorded runs as static pages in build/site"
 	@echo "make unit     the tests that need no server"

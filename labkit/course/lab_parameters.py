@@ -25,7 +25,9 @@ from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.http_api import http
 from labkit.kit.parameters import notebook_parameters
-from labkit.kit.parameters.base import Parameters, param, param_with_new_default
+from labkit.kit.parameters.base import AUTO, Parameters, param, param_with_new_default
+
+_LAB_1_REPLICAS = 2
 
 
 def _load_option(name: str, default: float, *, low: float | None = None) -> Any:
@@ -83,6 +85,7 @@ class ReadReplicasLab(LabParameters):
         "users": "rows in the table users",
         "vus": "virtual users",
         "connections": "connections that they share",
+        "processes": "load generators",
         "policy": "choice of a replica",
         "duration_s": "measured seconds per query and target",
         "quota_cpus": "CPU quota per server in the last test, cores",
@@ -94,6 +97,7 @@ class ReadReplicasLab(LabParameters):
     users: int = _load_option("users", 1_000_000, low=1)
     vus: int = _load_option("vus", 1000, low=1)
     connections: int = _load_option("connections", 32)
+    processes: Any = param(AUTO, "number of load generators")  # a number or "auto"; `find_conflicts` checks it
     policy: Policy = "round-robin"
     duration_s: float = _load_option("duration_s", 8)
     turns_s: float = _load_option("duration_s", 3)
@@ -107,13 +111,18 @@ class ReadReplicasLab(LabParameters):
 
     @classmethod
     def label_variables(cls, namespace: Mapping[str, Any]) -> dict[str, Any]:
+        if namespace.get("processes") == AUTO:
+            load = LoadTestOptions.build({name: namespace.get(name) for name in ("vus", "connections", "processes")})
+            generators = load.limit_automatic_generators(load.connections // _LAB_1_REPLICAS).processes
+            namespace = {**namespace, "processes": generators}
         # Only `quota_cpus` can be 0, and then its test is skipped.
         return {label: value for label, value in super().label_variables(namespace).items() if value != 0}
 
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts()
+        load = {"vus": self.vus, "connections": self.connections, "processes": self.processes}
         try:
-            ReadScaling.build({"connections": self.connections, "arms": f"{PRIMARY_ONLY},{REPLICAS}"})
+            ReadScaling.build(load | {"arms": f"{PRIMARY_ONLY},{REPLICAS}"})
         except BadInput as error:
             problems += error.problems if self.provider != "attach" else []  # their limit is not known yet
         if not self.quota_cpus:

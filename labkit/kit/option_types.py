@@ -28,7 +28,7 @@ class _SharedKeywords(TypedDict, total=False):
     setup: str | os.PathLike[str] | None
     seed: Scalar | Integer  # an int; the wider type admits `seed=run.parameters["seed"]`
     seed_is_random: bool | None
-    processes: Integer | None
+    processes: Integer | Literal["auto"] | None
     sample_interval_s: float | None
     comparison: Literal["auto", "turns", "rounds"] | None
     turns_s: float | None

@@ -43,6 +43,9 @@ class ConcurrencySweep(WorkloadOrScriptParameters):
         if len(usable_levels := CommaSeparatedTuple(level for level in self.levels if level >= self.processes)) >= 4:
             yield "levels", usable_levels, "because every load generator needs at least one user"
 
+    def list_generator_limits(self) -> list[int]:
+        return [*super().list_generator_limits(), min(self.levels)]
+
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts()
         if len(self.levels) < 4 or any(a >= b for a, b in itertools.pairwise(self.levels)):

@@ -21,7 +21,7 @@ def concurrency_sweep(parameters: ConcurrencySweep, executor: Executor | None = 
 
     Raises LabkitError; the run is then marked failed and keeps what was measured.
     """
-    p = parameters
+    p = parameters.adapt_to_executor(executor)
     if p.run_id:
         return open_recorded_run(p)
     seconds = len(p.arms) * len(p.levels) * p.rounds * (p.warmup_s + p.step_s) + p.interventions_s

@@ -46,6 +46,9 @@ class MaxThroughput(WorkloadOrScriptParameters):
             yield "rate_low", max(1.0, self.rate_high / 4), "because rate_low must be below rate_high"
             yield "rate_high", min(1e6, 4 * self.rate_low), "because rate_high must be above rate_low"
 
+    def list_generator_limits(self) -> list[int]:
+        return [*super().list_generator_limits(), self.max_in_flight]
+
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts()
         if self.rate_low >= self.rate_high:

@@ -26,7 +26,7 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
     run records every trial as a block, and the result as `found_per_s` (None if not even `rate_low` passes). Raises
     LabkitError; the run is then marked failed and keeps what was measured.
     """
-    p = parameters
+    p = parameters.adapt_to_executor(executor)
     if p.run_id:
         return open_recorded_run(p)
     halvings = math.log2(math.log(2) / math.log1p(p.precision))

@@ -47,7 +47,7 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
     `run_id`, returns that recorded run and measures nothing. Raises LabkitError; the run is then marked failed and
     keeps what was measured.
     """
-    p = parameters
+    p = parameters.adapt_to_executor(executor)
     if p.run_id:
         return open_recorded_run(p)
     may_end_early = bool(p.within_percent or p.time_limit_s)
@@ -84,7 +84,7 @@ def _compare_under_quota(reads: PreparedLoad, cluster: Cluster, p: ReadScaling) 
     if reason:
         _record_skipped_quota_comparison(reads.run, workload, cpus, reason)
         return
-    per_node = cpu_quota.choose_connections_per_node(serving, cpus, p.generator_count)
+    per_node = cpu_quota.choose_connections_per_node(serving, cpus, generators=1)
     arrivals = build_arrival_process(p)
     arms = [
         ScheduledBlock(
@@ -102,7 +102,7 @@ def _compare_under_quota(reads: PreparedLoad, cluster: Cluster, p: ReadScaling) 
         except ClusterError as error:  # For example, the Docker host's kernel may lack CFS quotas.
             _record_skipped_quota_comparison(reads.run, workload, cpus, error.reason)
             return
-        measure_separate_turns(reads, arms, p, p.quota_duration_s)
+        measure_separate_turns(dataclasses.replace(reads, has_one_generator_in_turns=True), arms, p, p.quota_duration_s)
 
 
 def _record_skipped_quota_comparison(run: Run, workload: str, cpus: float, reason: str) -> None:

@@ -122,6 +122,9 @@ class ThroughAService(InterleavingParameters):
             peaks += [per_replica + sum(self.pool_sizes), per_replica * len(self.policies)]
         return max(peaks)
 
+    def list_generator_limits(self) -> list[int]:
+        return [1] if self.generator == "k6" else [*super().list_generator_limits(), self.vus // self.service_processes]
+
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts()
         if 0 < self.step_s < 0.5:

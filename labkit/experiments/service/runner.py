@@ -48,7 +48,7 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
     visible during the direct reads, when no service has any load. Raises LabkitError; the run is then marked failed and
     keeps its measurements.
     """
-    p = parameters
+    p = parameters.adapt_to_executor(executor)
     if p.run_id:
         return open_recorded_run(p)
     with open_run_and_cluster(p) as (run, cluster):

@@ -39,6 +39,7 @@ from labkit.results.schema.base import ModelType
 
 _TYPE_NAMES: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a string"}
 FailIf = Literal["never", "invalid", "disturbed"]
+AUTO = "auto"
 _RUN_REFERENCES = ("run_id", "resume")
 _NEUTRAL_PARAMETERS = ("cluster", "keep_cluster", "by_hand")
 """Parameters that do not affect the results. They may differ from those of the recorded run that `run_id` names."""
@@ -75,6 +76,8 @@ class Parameters(BaseModel, metaclass=ModelType):
 
     listed_together: ClassVar[tuple[str, ...]] = ()
     """Parameters to list in this order, where the earliest of them would be. By default, inherited ones come first."""
+    accepts_auto: ClassVar[tuple[str, ...]] = ()
+    """Numeric parameters that also accept "auto", which `choose_automatic_value` replaces by a number."""
 
     # `fail_if` is excluded from `as_dict` and run.json, because it does not affect the measurement.
     fail_if: FailIf = Field(
@@ -175,6 +178,19 @@ class Parameters(BaseModel, metaclass=ModelType):
         """
         return iter(())
 
+    def choose_automatic_value(self, name: str) -> int:
+        """Return the number for a parameter of `accepts_auto` that is "auto". The parameter still has its default."""
+        raise NotImplementedError(name)
+
+    def is_automatic(self, name: str) -> bool:
+        """Return whether a parameter was given as "auto"."""
+        return self._overridden_defaults.get(name) == (AUTO, "")
+
+    def _replace_auto(self, names: Set[str]) -> None:
+        """Set the parameters that were given as "auto". Like an overridden default, `replace` chooses them again."""
+        for name in () if getattr(self, "run_id", "") else names:
+            vars(self)[name], self._overridden_defaults[name] = self.choose_automatic_value(name), (AUTO, "")
+
     def model_post_init(self, _context: object, /) -> None:
         for name, value, why in () if getattr(self, "run_id", "") else self.adjust_defaults():
             default = type(self).model_fields[name].default
@@ -251,21 +267,23 @@ class Parameters(BaseModel, metaclass=ModelType):
         `info.context`, if set, names the values that the user chose explicitly. By default, all given values
         count as explicit.
         """
-        if isinstance(values, Mapping):  # null in JSON or YAML means the default
-            values = {
-                name: value for name, value in values.items() if value is not None or name not in cls.model_fields
-            }
+        automatic: set[str] = set()
+        if isinstance(values, Mapping):
+            automatic = {name for name in cls.model_fields.keys() & cls.accepts_auto if _is_auto(values.get(name))}
+            unset = {name for name in cls.model_fields if values.get(name) is None}  # null in JSON or YAML: the default
+            values = {name: value for name, value in values.items() if name not in unset | automatic}
         problems: list[str] = []
         try:
             parameters = validate(values)
         except ValidationError as error:
             errors = error.errors(include_url=False)
             for detail in errors:
-                problems += _translate_validation_error(cls.model_fields, detail, values)
+                problems += _translate_validation_error(cls, detail, values)
             invalid = {detail["loc"][0] for detail in errors}
             # Replace invalid values by their defaults, so that the combinations can still be checked.
             parameters = validate({name: value for name, value in values.items() if name not in invalid})
-        explicit = parameters.model_fields_set if info.context is None else info.context
+        parameters._replace_auto(automatic)
+        explicit = parameters.model_fields_set if info.context is None else info.context - automatic
         problems += parameters.find_conflicts() + _find_ignored_value_problems(parameters, explicit)
         if problems:
             raise BadInput(problems)
@@ -342,6 +360,10 @@ def _format_value(value: object) -> str:
     )
 
 
+def _is_auto(value: object) -> bool:
+    return isinstance(value, str) and value.strip() == AUTO
+
+
 def _is_coercible(kind: Any, value: object) -> bool:
     """Return whether `value` is a string, or a bool or number that matches `kind`. 1 is not accepted as true."""
     return isinstance(value, str) or (isinstance(value, int | float) and isinstance(value, bool) == (kind is bool))
@@ -362,10 +384,11 @@ def _parse_number(text: str) -> int | float | str:
 
 
 def _translate_validation_error(
-    fields: Mapping[str, FieldInfo], error: ErrorDetails, values: Mapping[str, Any]
+    parameter_class: type[Parameters], error: ErrorDetails, values: Mapping[str, Any]
 ) -> list[str]:
     """Translate one pydantic error into messages that begin with the parameter's name."""
     name, *element_index = map(str, error["loc"])
+    fields = parameter_class.model_fields
     if error["type"] == "extra_forbidden":
         return [notebook_parameters.describe_unknown_parameter(name, fields)]
     cause = error.get("ctx", {}).get("error")
@@ -383,9 +406,14 @@ def _translate_validation_error(
         return [f"{name}: {value} is out of range, it must be {bounds}"]
     if error["type"] == "too_short":
         return [f"{name}: {value!r} is empty; give at least one value"]
+    return [f"{name}: {_describe_wrong_type(value, field, accepts_auto=name in parameter_class.accepts_auto)}"]
+
+
+def _describe_wrong_type(value: object, field: FieldInfo, *, accepts_auto: bool) -> str:
+    expected = _TYPE_NAMES[field.annotation] + (f" or {AUTO}" if accepts_auto else "")
     has_separators = re.fullmatch(r"\d+([,'\s]\d+)+(\.\d+)?", str(value))
     hint = "; write 0.5 with a point, and 1000 without a separator"
-    return [f"{name}: {value!r} is not {_TYPE_NAMES[field.annotation]}{hint if has_separators else ''}"]
+    return f"{value!r} is not {expected}{hint if has_separators else ''}"
 
 
 def _get_element_field(field: FieldInfo) -> FieldInfo:

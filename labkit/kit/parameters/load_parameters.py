@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar, Self
 
 from pydantic import Field
 
@@ -20,6 +20,7 @@ from labkit.clusters.providers import config_files
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
 from labkit.kit.parameters.base import param
+from labkit.kit.parameters.generator_count import count_generators_for_machine
 from labkit.kit.parameters.parameter_types import build_choice_conversion, join_list
 from labkit.kit.parameters.server_parameters import ClusterParameters
 from labkit.loadgen.dataset.rows import Locale
@@ -47,7 +48,9 @@ OBSERVER_CONNECTIONS = 2
 """Connections per node for the observers of read-consistency: extra sessions that only read, to detect anomalies."""
 
 # Parameters that only some load experiments use. Each of those declares its own, as in `processes: int = PROCESSES`.
-PROCESSES = param(1, "number of load generator processes that share the load", low=1, high=256)
+PROCESSES = param(
+    1, "number of load generator processes that share the load; auto: one for every four cores", low=1, high=256
+)
 HIT_RATIO = param(0.0, "fraction of searches that look for a name that exists", low=0, high=1)
 POLICY = param("round-robin", "how requests are balanced among an arm's nodes")
 REPEAT_DISTURBED = param(
@@ -131,6 +134,8 @@ class ScriptParameters(ClusterParameters):
 class ReadLoadParameters(ClusterParameters):
     """Parameters of a read load on the users table."""
 
+    accepts_auto = ("processes",)
+
     users: int = param(1_000_000, "number of rows in the users table", low=100, high=100_000_000)
     locale: Locale = param("en_US", "locale of the generated names")
     seed: int = param(20230604, "seed of the dataset and of every random choice", low=0, high=2**31 - 1)
@@ -164,6 +169,30 @@ class ReadLoadParameters(ClusterParameters):
     def generator_count(self) -> int:
         """The number of load generator processes. Each gets an equal share of the load and of the connections."""
         return getattr(self, "processes", 1)
+
+    def list_generator_limits(self) -> list[int]:
+        """Return upper limits for `processes="auto"`. Each generator needs a connection to each node of an arm."""
+        return [
+            arm.count_connections(self.connections, self.replicas) // max(1, self._count_connected_nodes(arm))
+            for arm in self.measured_arms
+        ]
+
+    def _count_connected_nodes(self, arm: Arm) -> int:
+        return arm.count_nodes(self.replicas)
+
+    def choose_automatic_value(self, name: str) -> int:
+        del name
+        return max(1, min([count_generators_for_machine(), *self.list_generator_limits()]))
+
+    def limit_automatic_generators(self, limit: int) -> Self:
+        """Return a copy in which `processes="auto"` means at most `limit` generators. A given number stays."""
+        if not self.is_automatic("processes"):
+            return self
+        return self.model_copy(update={"processes": max(1, min(self.generator_count, limit))})
+
+    def adapt_to_executor(self, executor: object) -> Self:
+        """Return a copy in which `processes="auto"` is 1 if there is an executor, whose cores labkit does not know."""
+        return self if executor is None else self.limit_automatic_generators(1)
 
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts() + find_replica_count_problems(self.replicas, self.measured_arms)
@@ -237,6 +266,11 @@ class WorkloadOrScriptParameters(ScriptParameters, ReadLoadParameters):
     @property
     def seeds_users_table(self) -> bool:
         return self.script_mix is None
+
+    def _count_connected_nodes(self, arm: Arm) -> int:
+        """Count the primary too if there are scripts, because those that write run there."""
+        has_scripts = self.workload not in ("", *self.builtin_workloads)
+        return super()._count_connected_nodes(arm) + (1 if has_scripts and not arm.primary else 0)
 
 
 def _collect_input_problems(name: str, read: Callable[[], object]) -> list[str]:

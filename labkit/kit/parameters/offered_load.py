@@ -55,6 +55,9 @@ class OfferedLoadParameters(InterleavingParameters):
         if self.rate:
             yield "vus", 0, "because a rate is set"
 
+    def list_generator_limits(self) -> list[int]:
+        return [*super().list_generator_limits(), self.max_in_flight if self.rate else self.vus]
+
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts()
         if self.rate and self.vus:
