@@ -30,6 +30,7 @@ from labkit.analysis.summaries import paired_changes
 from labkit.analysis.summaries.line_wrapping import truncate
 from labkit.results.checkers import server_settings
 from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
+from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import NO_FSYNC_TAG, PAUSED_REPLAY_TAG, Caveat
 from labkit.results.store import Run
 
@@ -177,8 +178,23 @@ def warn_about_failed_requests(run: Run) -> list[Caveat]:
 
 def warn_about_busy_generator(run: Run) -> list[Caveat]:
     """Warn if the load generator's CPU was nearly saturated. This does not prove that it was the bottleneck."""
-    phrase = "The load generator's core was near 100 % and may be the bottleneck: raise `processes` to check"
-    return [Caveat(phrase=phrase, tag="busy generator")] if block_stats.list_loads_with_busy_generator(run) else []
+    if not block_stats.list_loads_with_busy_generator(run):
+        return []
+    more = 1 + max((len(block.shards) or 1 for block in list_result_blocks(run)), default=1)
+    with_make = f" (`make report PROCESSES={more}`)" if run.experiment == "read-scaling" else ""
+    phrase = f"A load generator's core was near 100 % and may be the bottleneck: raise `processes` to {more}{with_make}"
+    return [Caveat(phrase=phrase, tag="busy generator")]
+
+
+def warn_about_suspension(run: Run) -> list[Caveat]:
+    """Warn if the load generator was suspended during a load, so that the pause can pass for the servers' latency."""
+    suspended_ns = sum(
+        block.suspended_ns for block in run.blocks if isinstance(block, LoadBlock) and not block.replaced
+    )
+    if not suspended_ns:
+        return []
+    cause = f"labkit was suspended for {format_duration(suspended_ns / 1e6)} during the load, as by Ctrl-Z or sleep"
+    return [Caveat(phrase=f"{cause}: latency and throughput may include the pause, so measure again", tag="suspended")]
 
 
 def warn_about_disabled_fsync(*runs: Run) -> list[Caveat]:
