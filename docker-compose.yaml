@@ -13,6 +13,7 @@
 #   LABKIT_PG_IMAGE     an image with PostgreSQL's programs, user postgres, sh and util-linux's setpriv; not Alpine
 #   LABKIT_NODE_CPUS    CPUs each node may use, such as 0.25; 0: all
 #   LABKIT_NODE_MEMORY  memory each node may use, such as 1g; 0: all
+#   LABKIT_HEALTH_INTERVAL time between a node's health checks, which use its CPU quota; 5s, or 5m if labkit creates it
 #   LABKIT_CLUSTER      name of the cluster: of its containers, volumes and network
 #   LABKIT_PASSWORDS    the file of passwords
 #   LABKIT_PORT_1 …     the port of pg1 … on 127.0.0.1
@@ -48,7 +49,7 @@ x-node: &node
   logging: {driver: json-file, options: {max-size: 20m, max-file: "3"}}
   healthcheck: # accepts queries in the role that its data directory specifies
     test: [CMD, sh, /etc/labkit/node.sh, healthy]
-    interval: 5s
+    interval: ${LABKIT_HEALTH_INTERVAL:-5s} # before Docker 27, it also delays the first check, and so `up --wait`
     timeout: 5s
     retries: 3
     start_period: 10m # a new replica takes a base backup first

@@ -14,7 +14,7 @@ x-db: &db
   healthcheck:
     # Call the binary beside `postgres`. The image's /usr/bin/pg_isready is a Perl wrapper, whose CPU time would be measured.
     test: [CMD-SHELL, 'server=$$(command -v postgres); PATH="$${server%/*}:$$PATH"; pg_isready --host=127.0.0.1']
-    interval: 10s # starting a check also costs CPU time
+    interval: ${LABKIT_HEALTH_INTERVAL:-10s} # starting a check also costs CPU time
     start_period: 5m
 
 services:

@@ -65,10 +65,12 @@ def compose_example(project: str, command: str, **variables: str) -> None:
     """Run a `docker compose` command on the example, with extra environment variables. Raises ClusterError."""
     _require_compose()
     # Imported late, because `labkit lab` copies the example even without the package docker.
-    from labkit.clusters.providers.docker import file_volumes, own_container, provider
+    from labkit.clusters.providers.docker import file_volumes, health_interval, own_container, provider
     from labkit.clusters.providers.docker.engine import Engine, suggest_port_remedies
 
     engine, folder, environment = Engine(), example_stack_folder(), os.environ | variables
+    if engine.checks_health_early:  # On other engines, `up --wait` might take a whole interval.
+        environment.setdefault(health_interval.VARIABLE, health_interval.RARE_INTERVAL)
     compose = ["docker", "compose", "--project-name", project, "--project-directory", str(folder.absolute())]
     is_teardown, compose_file = command.startswith("down"), ""
     if is_teardown:

@@ -153,6 +153,19 @@ def test_health_check_fails_when_recovery_state_contradicts_standby_signal(conta
     assert containers.node("pg2").role() == "replica"
 
 
+def test_health_checks_are_rare_and_existing_containers_keep_their_interval(containers: Cluster) -> None:
+    assert server(containers, "pg1").container().attrs["Config"]["Healthcheck"]["Interval"] == 300 * 10**9
+    spec = ClusterSpec(name=f"{NAME}-checked", replicas=0)
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("LABKIT_HEALTH_INTERVAL", "5s")  # the default of docker-compose.yaml
+            created = server(DockerProvider().up(spec), "pg1").container()
+        assert created.attrs["Config"]["Healthcheck"]["Interval"] == 5 * 10**9
+        assert server(DockerProvider().up(spec), "pg1").container().id == created.id
+    finally:
+        DockerProvider().down(spec.name, purge=True)
+
+
 def test_container_file_reads_and_directory_listings_are_not_served_from_a_stale_cache(containers: Cluster) -> None:
     control = server(containers, "pg2")
     shell = ("exec", "--user", "postgres", "--workdir", DATA_DIRECTORY, f"{NAME}-pg2", "sh", "-ec")

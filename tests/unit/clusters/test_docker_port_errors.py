@@ -33,6 +33,7 @@ def test_node_that_cannot_start(message, remedies):
 def test_example_stack_that_cannot_start(message, remedies, monkeypatch):
     monkeypatch.setattr(example_stack, "_require_compose", lambda: None)
     monkeypatch.setattr(engine.Engine, "__init__", lambda _: None)
+    monkeypatch.setattr(engine.Engine, "checks_health_early", False, raising=False)
     monkeypatch.setattr(own_container, "find_own_container", lambda _: None)
     monkeypatch.setattr(subprocess, "run", lambda command, **_: subprocess.CompletedProcess(command, 1, "", message))
     with pytest.raises(ClusterError) as caught:

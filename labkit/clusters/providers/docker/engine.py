@@ -49,6 +49,7 @@ The label's value is the name of the cluster, or empty if the sidecar belongs to
 SERVICE_LABEL = "com.docker.compose.service"
 MIN_API_VERSION = (1, 41)
 MIN_ENGINE_VERSION = "20.10"
+_EARLY_HEALTH_CHECK_API = (1, 46)  # Docker 27
 _STATS_ON_DEMAND_API = (1, 44)  # Docker 25; older engines make a stats request wait for their next 1 s sample
 TIMEOUT_S = 60
 # A container starts faster with network_disabled than with network_mode alone.
@@ -70,6 +71,8 @@ class Engine:
         # Podman responds to a request for statistics at once, but streams them only every 5 s.
         is_podman = any(component["Name"] == "Podman Engine" for component in version_info.get("Components") or ())
         self.has_stats_on_demand = is_podman or api >= _STATS_ON_DEMAND_API
+        # From Docker 27, a starting container's health is checked every 5 s, whatever its interval is.
+        self.checks_health_early = not is_podman and api >= _EARLY_HEALTH_CHECK_API
         if api < MIN_API_VERSION:
             raise ProviderUnavailable(
                 f"the Docker engine speaks API {version}, labkit needs {'.'.join(map(str, MIN_API_VERSION))} "

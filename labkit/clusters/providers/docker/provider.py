@@ -21,7 +21,7 @@ from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node
 from labkit.clusters.providers import config_files, settings_change, startup_checks
-from labkit.clusters.providers.docker import compose_cli, container_limits, file_volumes, own_container
+from labkit.clusters.providers.docker import compose_cli, container_limits, file_volumes, health_interval, own_container
 from labkit.clusters.providers.docker.container import PASSFILE, ContainerNetwork, ContainerServer, format_network_name
 from labkit.clusters.providers.docker.engine import Container, Engine
 from labkit.clusters.providers.interface import ClusterSpec
@@ -68,6 +68,7 @@ class DockerProvider:
             if image not in (DEFAULT_IMAGE, *(container.attrs["Config"]["Image"] for container in existing.values())):
                 engine.check_server_image(image)
             environment = self._build_compose_environment(spec.name, ports)
+            environment[health_interval.VARIABLE] = health_interval.choose_interval(existing.values())
             _ensure_passwords(spec.name, is_new)
             try:
                 _create_containers(engine, spec, compose, environment)
