@@ -26,6 +26,7 @@ from labkit.clusters import (
     promotion,
     reconfiguration,
     replay_blockers,
+    slow_logins,
     sql,
     topology,
 )
@@ -440,6 +441,7 @@ class Node(UserFacing):
         self, connect: partial[Connection], query_on_reuse: bytes, cursor_on_reuse: type[NumpyCursor]
     ) -> Iterator[Connection]:
         is_reusable = connect.keywords.keys() <= {"connect_timeout"}
+        connect = partial(slow_logins.open_connection, self, connect)
         try:
             with (
                 connection_reuse.borrow_connection(self, connect, partial(sql.is_responsive, query=query_on_reuse))

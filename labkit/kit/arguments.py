@@ -17,7 +17,7 @@ from pydantic import Field
 from labkit._internal import names
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.names import INSERT, LOAD_TEST, Policy
-from labkit.clusters import connection_reuse, subscriptions
+from labkit.clusters import connection_reuse, slow_logins, subscriptions
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError
@@ -122,6 +122,9 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
             unused += ("seed_is_random",)
         return {name: value for name, value in super().as_dict().items() if name not in unused}
 
+    def list_generator_limits(self) -> list[int]:
+        return [1] if self.workload == INSERT else super().list_generator_limits()
+
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts()
         if self.workload == INSERT and self.processes > 1:
@@ -145,6 +148,9 @@ class HttpLoadTestOptions(LoadTestOptions):
     def as_dict(self) -> dict[str, Any]:
         unused = ("users", *http_arguments.SQL_ONLY_OPTIONS)
         return {name: value for name, value in super().as_dict().items() if name not in unused}
+
+    def list_generator_limits(self) -> list[int]:
+        return super().list_generator_limits() + ([self.connections] if "connections" in self.model_fields_set else [])
 
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts()
@@ -174,6 +180,7 @@ class ValidatedLoadTest:
     api_workload: ApiWorkload | None = None
     sampled_queries: Sequence[SampledQuery] = ()
     live: bool = True
+    unresponsive_nodes: Collection[str] = ()
 
     def mask_secrets(self, log: str) -> str:
         """Mask the secrets of the HTTP requests in a server's log, which quotes the backend's failed statements."""
@@ -192,7 +199,11 @@ class FailoverAwarePrimaryTarget(ServingNodes):
             Target(node.name, self.build_conninfo(node), 0, (primary.name,)) for node in (primary, *self.standbys)
         )
         clients = MultiHostClientSpec(
-            self.connections, lifetime_s=_FOREVER_S, target_session_attrs="primary", name=primary.name
+            self.connections,
+            lifetime_s=_FOREVER_S,
+            target_session_attrs="primary",
+            name=primary.name,
+            initial_connect_timeout_s=slow_logins.LOGIN_DEADLINE_S,
         )
         return replace(load, targets=targets, clients=clients)
 
@@ -208,7 +219,6 @@ class ApiTarget(ServingNodes):
         return (Target(names.API, self.url, self.connections, tuple(node.name for node in self.nodes)),)
 
 
-@connection_reuse.reuse_connections()
 def validate_load_test(
     cluster: Cluster,
     workload: WorkloadArgument,
@@ -220,6 +230,21 @@ def validate_load_test(
     """Check all arguments against each other and against the servers. Raises BadInput with every problem."""
     if not isinstance(cluster, Cluster):
         raise BadInput(f"cluster: {cluster!r:.60} is not a cluster; `labkit.up()` returns one")
+    with connection_reuse.reuse_connections(), slow_logins.wait_for_slow_logins(cluster):
+        roles = {**cluster.roles(), **subscriptions.query_kinds(cluster.nodes)}
+        request = _validate_arguments(cluster, roles, workload, on, arguments, in_background=in_background)
+    return replace(request, unresponsive_nodes=[name for name, role in roles.items() if role is None])
+
+
+def _validate_arguments(
+    cluster: Cluster,
+    roles: Mapping[str, str | None],
+    workload: WorkloadArgument,
+    on: Targets,
+    arguments: Mapping[str, Any],
+    *,
+    in_background: bool,
+) -> ValidatedLoadTest:
     given = {name: value for name, value in arguments.items() if value is not None}
     executor, label, note = given.pop("executor", None), given.pop("label", ""), given.pop("note", "")
     sample, live = given.pop("sample", None), given.pop("live", True)
@@ -232,7 +257,6 @@ def validate_load_test(
     problems += run_labels.validate_label_and_note(label, note) + validate_live(live)
     queries = validate_sampled_queries(cluster, sample, problems)
     values = {name: _convert_to_plain_value(value) for name, value in given.items() if name in known}
-    roles = {**cluster.roles(), **subscriptions.query_kinds(cluster.nodes)}
     api = http_arguments.build_api_workload(workload) if http_arguments.is_http_workload(workload) else None
     if api:
         problems += http_arguments.list_http_problems(api, on, given, executor)
@@ -265,7 +289,7 @@ def validate_load_test(
     if "seed" not in given:
         values |= {"seed": choose_random_seed(), "seed_is_random": True}
     try:
-        options = (HttpLoadTestOptions if api else LoadTestOptions).build(values)
+        options = (HttpLoadTestOptions if api else LoadTestOptions).build(values).adapt_to_executor(executor)
     except BadInput as error:
         raise BadInput([*problems, *error.problems], subject="arguments") from None
     if problems:
@@ -276,11 +300,12 @@ def validate_load_test(
         target = ApiTarget(targets[names.API], connections, url=api.origin.url)
         arm = Arm(names.API, primary=True, replicas="all")
         return ValidatedLoadTest(cluster, options, {arm: target}, None, executor, label, note, api, queries, live)
+    # For a pgbench script, count all nodes: a script that writes connects to the primary as well as to its target.
+    max_nodes = len(cluster.nodes) if options.script_mix and on != "primary" else max(map(len, targets.values()))
     if "connections" not in given and options.vus and not options.stages:
-        # Limit the default to one connection per virtual user and node, because more would stay idle. For a pgbench
-        # script, count all nodes of the cluster: a script that writes connects to the primary as well as to its target.
-        max_nodes = len(cluster.nodes) if options.script_mix and on != "primary" else max(map(len, targets.values()))
+        # Limit the default to one connection per virtual user and node, because more would stay idle.
         options = options.model_copy(update={"connections": min(options.connections, options.vus * max_nodes)})
+    options = options.limit_automatic_generators(options.connections // max_nodes)
     serving: dict[Arm, ServingNodes] = {}
     for name, nodes in targets.items():
         replicas = sum(roles[node.name] == "replica" for node in nodes)
@@ -361,13 +386,11 @@ def _resolve_targets(
 
 def _resolve_nodes(cluster: Cluster, roles: Mapping[str, str | None], selection: object) -> list[Node]:
     """Return the running nodes that `selection` names, such as "replicas" or a list of nodes. Raises BadInput."""
-    role_summary = ", ".join(
-        f"{name} is {_ROLE_DESCRIPTIONS.get(role or 'down', role or 'down')}" for name, role in roles.items()
-    )
     if isinstance(selection, str) and selection in _NODE_GROUPS:
         wanted_roles = {"primary": ["primary"], "replicas": ["replica"], "all": ["primary", "replica"]}[selection]
         nodes = [node for node in cluster.nodes if roles[node.name] in wanted_roles]
         if not nodes or (selection == "primary" and len(nodes) > 1):
+            role_summary = _describe_roles(cluster, roles)
             raise BadInput(f"{selection!r} matches {len(nodes) or 'no'} running nodes: {role_summary}")
         return nodes
     nodes = []
@@ -379,9 +402,19 @@ def _resolve_nodes(cluster: Cluster, roles: Mapping[str, str | None], selection:
             choices = ", ".join([*map(repr, _NODE_GROUPS), *(member.name for member in cluster.nodes)])
             raise BadInput(f"{item!r:.60} is not a target; use {choices}, a list of nodes, or a dict of these")
         if roles[node.name] is None:
-            raise BadInput(f"{node.name} does not respond: {role_summary}")
+            raise BadInput(f"{node.name} does not respond: {_describe_roles(cluster, roles)}")
         nodes.append(node)
     return list(dict.fromkeys(nodes))
+
+
+def _describe_roles(cluster: Cluster, roles: Mapping[str, str | None]) -> str:
+    """Return a phrase such as "pg1 is down, pg2 is a replica"."""
+    return ", ".join(
+        f"{name} is {_ROLE_DESCRIPTIONS.get(role, role)}"
+        if role
+        else f"{name} {slow_logins.describe_unresponsive_node(cluster.node(name))}"
+        for name, role in roles.items()
+    )
 
 
 def _list_unsupported_combinations(

@@ -23,7 +23,7 @@ from labkit._internal import interrupts, names
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import Progress, print_notice
-from labkit.clusters import connection_reuse, operation_events, stall_diagnosis
+from labkit.clusters import connection_reuse, operation_events, slow_logins, stall_diagnosis
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.clusters.waiting import wait_until
@@ -124,11 +124,12 @@ def _open_run_and_load(request: ValidatedLoadTest, bar: Progress, *, live: bool)
     Until the with-block ends, operations on the cluster, such as a kill, are recorded as events of the run.
     """
     cluster, p = request.cluster, request.options
-    # On labkit's own servers, a load may be meant to demonstrate hanging commits.
-    is_insert = p.workload == names.INSERT and not request.api_workload
-    if is_insert and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
-        stall_diagnosis.check_enough_sync_replicas(cluster.primary())
-    with contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack, contextlib.ExitStack() as before_load:
+        before_load.enter_context(slow_logins.wait_for_slow_logins(cluster, skipped=request.unresponsive_nodes))
+        # On labkit's own servers, a load may be meant to demonstrate hanging commits.
+        is_insert = p.workload == names.INSERT and not request.api_workload
+        if is_insert and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+            stall_diagnosis.check_enough_sync_replicas(cluster.primary())
         stack.enter_context(interrupts.raise_on_sigterm())
         generators = stack.enter_context(generator_pool.borrow_generators(p.processes, request.executor))
         # The run is stored in runs/load-test/ID/ of the data folder. This creates that directory and its run.json;
@@ -159,6 +160,7 @@ def _open_run_and_load(request: ValidatedLoadTest, bar: Progress, *, live: bool)
                 start_measurement(p, run, cluster, generators, bar, serving, loads, extra, live=live)
             )
         stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record_cluster_operation))
+        before_load.close()  # A failover in the caller's with-block needs the short timeouts.
         # A given `warmup_s` is fixed, even if it equals the default.
         yield dataclasses.replace(load, prolongs_warmup="warmup_s" not in p.model_fields_set)
 

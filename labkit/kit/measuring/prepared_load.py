@@ -9,7 +9,7 @@ from concurrent.futures import Executor
 
 from labkit._internal import interrupts, names
 from labkit._internal.progress import Progress, log, print_notice, show_step_in_notebook
-from labkit.clusters import config_snapshot
+from labkit.clusters import config_snapshot, slow_logins
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.kit.measuring import user_scripts
@@ -109,7 +109,8 @@ def prepare_read_load(
     requested number of connections.
     """
     data = dataset.DatasetSpec(p.users, p.locale, p.seed)
-    scripts, serving = user_scripts.prepare_workload(p, run, cluster, resolve_nodes_per_arm(p, cluster))
+    with slow_logins.wait_for_slow_logins(cluster):
+        scripts, serving = user_scripts.prepare_workload(p, run, cluster, resolve_nodes_per_arm(p, cluster))
     hit_ratio = getattr(p, "hit_ratio", 0.0)
     loads = {name: scripts or create_workload(name, data, hit_ratio=hit_ratio) for name in p.workload_names}
     if scripts is None and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
@@ -124,8 +125,9 @@ def prepare_read_load(
                 f"filling a table with {p.users:,} rows", about_s=2 + p.users / _SEED_ROWS_PER_S
             ):
                 nodes = {node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes}
-                run.update(dataset=dataset.seed(cluster, data, required=nodes))
-                dataset.warm_caches(nodes.values(), is_own=PROVIDER_DECLARATIONS[p.provider].owns_servers)
+                with slow_logins.wait_for_slow_logins(cluster):
+                    run.update(dataset=dataset.seed(cluster, data, required=nodes))
+                    dataset.warm_caches(nodes.values(), is_own=PROVIDER_DECLARATIONS[p.provider].owns_servers)
         bar = Progress(activity, seconds, "s")
         with start_measurement(p, run, cluster, generators, bar, serving, loads, extra_sources) as reads, bar:
             yield reads

@@ -30,6 +30,7 @@ from labkit.clusters import (
     private_folders,
     providers,
     reservation,
+    slow_logins,
     subscriptions,
     sync_replication,
     topology,
@@ -279,7 +280,8 @@ def open_run_with_cluster_factory(
 
 @connection_reuse.reuse_connections()
 def _record_cluster(run: Run, p: ServerParameters, cluster: Cluster) -> None:
-    roles = {**cluster.roles(), **subscriptions.query_kinds(cluster.nodes)}
+    with slow_logins.wait_for_slow_logins(cluster):
+        roles = {**cluster.roles(), **subscriptions.query_kinds(cluster.nodes)}
     run.update(
         provider=p.provider,
         cluster=cluster.name,

@@ -249,8 +249,15 @@ class MultiHostClientPool(NodeConnectionPool):
         # Clients that search for the primary may all connect at once. Other clients connect a few at a time.
         searches_for_primary = clients.target_session_attrs == "read-write" and not clients.balancer_conninfo
         self._max_parallel_connects = len(slots) if searches_for_primary else slots[0].max_parallel_connects
-        self.connect_timeout_ns = int(clients.connect_timeout_s * 1e9)
+        self.connect_timeout_ns = int((clients.initial_connect_timeout_s or clients.connect_timeout_s) * 1e9)
+        self._reconnect_timeout_ns = int(clients.connect_timeout_s * 1e9)
         self._retry_at_ns: dict[ConnectionSlot, int] = {}
+
+    def handle_event(self, slot: ConnectionSlot, by_fd: dict[int, ConnectionSlot]) -> bool | None:
+        is_ready = super().handle_event(slot, by_fd)
+        if self.open_count == len(self.slots):  # The load can start, so every further attempt is a reconnection.
+            self.connect_timeout_ns = self._reconnect_timeout_ns
+        return is_ready
 
     def open_due_connections(self, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
         """Reconnect the clients whose retry delay has passed. Return True if an attempt failed immediately."""
