@@ -62,7 +62,6 @@ def commit_while_lowered(cluster, name=NAMES, value=""):
 # --- commits that the last setting does not cover ---------------------------------------------------------------------
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("name", "value"), [(NAMES, ""), ("synchronous_commit", "local")])
 def test_commits_made_while_sync_replication_was_weakened_are_reported_as_lost(pair, name, value):
     commit_while_lowered(pair, name, value)
@@ -265,7 +264,6 @@ def test_failover_reports_a_full_disk_on_the_candidate_and_promotes_the_next_rep
     assert commits(pg3)
 
 
-@pytest.mark.quick
 def test_a_candidate_that_crashed_stays_a_replica_and_can_rejoin(own_cluster):
     pg1, pg2, pg3 = own_cluster.nodes
     break_promotion(pg2)

@@ -22,7 +22,6 @@ def wait_for_backends(node, event, count):
         wait_until(lambda: connection.execute(query, [event]).rowcount >= count, 30, f"{count} backends in {event}")
 
 
-@pytest.mark.quick
 def test_commits_that_hang_when_the_load_stops_count_in_table_plot_and_audit(make_cluster):
     cluster = make_cluster(replicas=1)
     primary, replica = cluster.nodes

@@ -21,6 +21,8 @@ from labkit.analysis.frames.percentile_algorithms import BucketCounts, RankSelec
 from labkit.experiments.measuring_honestly import findings as honesty
 from labkit.results.store import Run, RunStore, read_run
 
+pytestmark = pytest.mark.slow
+
 FRAMES: dict[str, Callable[[Run], pd.DataFrame]] = {
     **{name: getattr(frames, name) for name in ("headline", "rounds", "per_second", "ecdf", "errors", "littles_law")},
     "utilisation": frames.utilisation,

@@ -14,6 +14,8 @@ from labkit.results.checkers.host_cpu import LOCAL_PROCESSES
 from labkit.results.schema import RECORDING, ImportedBlock, ServerRoleAndSettings
 from labkit.results.store import RunStore
 
+pytestmark = pytest.mark.slow
+
 
 def list_sampled_lines(metric, rows):
     """Return the names of the lines that have values, independently of `choose_lines`."""

@@ -22,6 +22,8 @@ from labkit.errors import RunUnreadable
 from labkit.experiments.catalogue import verdicts
 from labkit.results.store import Run, RunStore
 
+pytestmark = pytest.mark.slow
+
 
 def select_arm(frame: pd.DataFrame, workload: str = "get-user", arm: str = "primary-only") -> pd.DataFrame:
     return frame[(frame["workload"] == workload) & (frame["arm"] == arm)]
@@ -38,6 +40,7 @@ def measured_ops(run: Run, workload: str, arm: str) -> pd.DataFrame:
     return pd.concat(parts)
 
 
+@pytest.mark.quick
 def test_summary_table_counts_only_requests_scheduled_after_the_warm_up(recorded_run: Run) -> None:
     ops = measured_ops(recorded_run, "search-users", "replicas-round-robin")
     row = select_arm(frames.headline(recorded_run), "search-users", "replicas-round-robin").iloc[0]
@@ -48,6 +51,7 @@ def test_summary_table_counts_only_requests_scheduled_after_the_warm_up(recorded
     assert len(ops) < (recorded_run.table("ops")["block"].isin([7, 8, 11])).sum()
 
 
+@pytest.mark.quick
 def test_errors_are_counted_and_kept_out_of_latency(make_run: MakeRun) -> None:
     run = make_run(failures={("get-user", "primary-only"): 30}, rounds=2)
     run.update(blocks=[block.with_changes(problems={"57P01": f"first of {block.block}"}) for block in run.blocks])
@@ -168,6 +172,7 @@ def test_summary_table_does_not_depend_on_how_requests_are_split_into_files(
         assert np.isnan(row["p99_ms"])
 
 
+@pytest.mark.quick
 def test_counters_become_rates_and_gauges_are_unchanged(recorded_run: Run) -> None:
     usage = frames.resources(recorded_run)
     by_metric = usage.groupby(["node", "metric"])["value"].mean()
@@ -259,6 +264,7 @@ def test_littles_law_check_passes_consistent_runs_and_flags_a_wrong_user_count(m
     assert law["deviation_percent"].to_numpy() == pytest.approx(-100 / 6, abs=1.5)
 
 
+@pytest.mark.quick
 def test_wrong_responses_errors_and_interruption_make_a_run_invalid(make_run: MakeRun) -> None:
     run = make_run(wrong=2, failures={("search-users", "replicas-round-robin"): 100}, rounds=1, status="failed")
     problems = "\n".join(frames.validity(run))

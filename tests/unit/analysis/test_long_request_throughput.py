@@ -16,6 +16,8 @@ from labkit.analysis.statistics import intervals
 from labkit.results.schema import LoadBlock
 from labkit.results.store import RunStore
 
+pytestmark = pytest.mark.slow
+
 USERS = 10
 Times = npt.NDArray[np.int64]
 

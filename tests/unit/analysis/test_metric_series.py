@@ -8,6 +8,8 @@ import labkit
 from labkit import frames, plots
 from labkit.analysis.metric_definitions import METRICS, METRICS_BY_KEY, PLOT_METRICS
 
+pytestmark = pytest.mark.slow
+
 SECOND = 10**9
 
 

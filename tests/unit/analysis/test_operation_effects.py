@@ -21,6 +21,8 @@ from labkit.results import layout
 from labkit.results.schema.events import ProbeFailed, ProbeRecovered, UserOperation
 from labkit.results.store import Run, RunStore
 
+pytestmark = pytest.mark.slow
+
 END_S = 20
 
 

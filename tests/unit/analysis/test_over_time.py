@@ -25,6 +25,7 @@ def test_every_plot_panel_has_a_metric_definition() -> None:
     assert {(name, panel.nodes or "servers") for panel in panels for name in panel.metrics} <= shown
 
 
+@pytest.mark.slow
 def test_each_metric_has_a_chart_or_a_note_and_unmeasured_is_not_shown_as_zero(recorded_run: Run) -> None:
     chart = labkit.over_time(recorded_run)
     notes = {title: line for line in chart.footnotes for title in line.partition(": ")[0].split(" · ")}

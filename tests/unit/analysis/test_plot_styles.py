@@ -17,6 +17,8 @@ from labkit.analysis.report.template import CellExecutor
 from labkit.errors import BadInput
 from labkit.experiments.streaming_replication.figures import plot_bytes_behind
 
+pytestmark = pytest.mark.slow
+
 FAILOVERS = "422c93", "3c6e03"
 
 

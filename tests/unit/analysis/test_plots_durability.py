@@ -43,6 +43,7 @@ def words(ax: Axes) -> list[str]:
     return [text.get_text() for text in ax.texts]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("modes", "levels", "faults"), [(MODES, LEVELS, FAULTS), (("ANY 1",), ("on",), ("kill",))])
 def test_durability_figure_has_no_clipped_or_overlapping_text(
     modes: tuple[str, ...], levels: tuple[str, ...], faults: tuple[str, ...]

@@ -12,6 +12,8 @@ from labkit.errors import BadInput
 from labkit.kit.arguments import is_script_text
 from labkit.results.schema.events import UserOperation
 
+pytestmark = pytest.mark.slow
+
 ONE_LOAD = {"workloads": ("get-user",), "arms": ("primary-only",)}
 
 
@@ -42,6 +44,7 @@ def test_each_column_has_the_title_and_throughput_of_its_run():
         assert list(ax.lines[0].get_ydata()) == list(run.per_second().requests_per_s)
 
 
+@pytest.mark.quick
 def test_the_default_figure_has_the_six_metrics_of_the_report(recorded_run):
     figure = recorded_run.plot(workload="get-user", arm="primary-only")
     labels = [ax.get_ylabel().split()[0] for ax in figure.axes]

@@ -165,6 +165,7 @@ def test_closed_model_matches_a_discrete_event_simulation(users: int, think_s: f
     assert found.wait_s == pytest.approx(wait_s, rel=0.05, abs=0.03 * found.latency_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("elsewhere_s", [100e-6, 1e-3])
 def test_pool_model_fits_a_service_that_also_works_outside_connections(elsewhere_s: float) -> None:
     """An event loop handles HTTP while other requests hold the connections, which the model does not include."""

@@ -14,6 +14,8 @@ from labkit.analysis.frames.solo_readings import SHARED_NOTE, SOLO_NOTE
 from labkit.results.schema import RECORDING, ImportedBlock, ServerRoleAndSettings
 from labkit.results.store import RunStore
 
+pytestmark = pytest.mark.slow
+
 IN_TURNS = "c3a299"  # a sample without solo readings or node_load
 
 
@@ -47,6 +49,7 @@ def record(tmp_path):
     return store
 
 
+@pytest.mark.quick
 def test_table_shows_known_usage_with_the_primary_first_and_explains_what_is_missing(record):
     table = labkit.tables.side_by_side({"<before>": record(0.99, 8, 140), "after": record(0.33, 0.001, 98)})
     assert list(table.index.unique(1)) == ["requests", "db-2 (primary)", "db-1 (replica)", "backend (container)"]

@@ -16,6 +16,8 @@ from labkit.analysis.frames.compared_loads import REQUEST_METRICS
 from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
 from labkit.course.lab_report import build_warnings
 
+pytestmark = pytest.mark.slow
+
 LATENCIES = {"p50_ms": "p50, ms", "p90_ms": "p90, ms", "p99_ms": "p99, ms"}
 LABELS = {"requests_per_s": "per second", **LATENCIES}
 

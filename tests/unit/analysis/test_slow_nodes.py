@@ -16,6 +16,8 @@ from labkit.results import layout
 from labkit.results.schema.events import KeyedWritesTarget, ProbeFailed
 from labkit.results.store import Run, RunStore
 
+pytestmark = pytest.mark.slow
+
 
 def build_run(folder: Path, load: str, fault: str = "", reason: str = "no answer within 2 s") -> Run:
     """Write a load whose probe of pg1 fails from second 5 on. A `fault` lasts from second 10 to the end."""

@@ -10,6 +10,8 @@ from labkit.analysis.summaries.run_comparison import summarize_comparison
 from labkit.results import layout
 from labkit.results.store import RunStore
 
+pytestmark = pytest.mark.slow
+
 SECONDS = np.arange(21)
 REPLICAS = ["pg2", "pg3"]
 BREAKS = {"streaming": SECONDS < 10}
@@ -62,6 +64,7 @@ def test_a_replica_is_named_once_if_it_served_while_stale(tmp_path, metrics, opt
     assert list_named_replicas(build_run(tmp_path, metrics, **options).warnings) == expected
 
 
+@pytest.mark.quick
 def test_every_stale_replica_is_named_beside_the_result_and_the_run_passes(tmp_path):
     healthy, *stale = (build_run(tmp_path, metrics, REPLICAS) for metrics in ({}, BREAKS, BREAKS))
     assert stale[0].passed

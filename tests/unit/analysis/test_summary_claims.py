@@ -41,6 +41,8 @@ from labkit.results.schema import BuiltinFailoverBlock, LoadBlock
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run, read_run
 
+pytestmark = pytest.mark.slow
+
 SHARES = st.floats(-0.95, 20) | st.floats(-0.02, 0.02)
 
 
@@ -58,6 +60,7 @@ def rows_of_one_measure(draw):
     ]
 
 
+@pytest.mark.quick
 @settings(max_examples=150)
 @given(rows_of_one_measure())
 def test_gain_verdict_agrees_with_all_confidence_intervals(rows):
@@ -178,6 +181,7 @@ def test_open_loop_summary_asks_what_limited_the_throughput_of_the_primary_only_
     assert re.search("limited.*primary alone", answer.next[1].question)
 
 
+@pytest.mark.quick
 def test_failover_summary_counts_lost_rows_and_phases_sum_to_the_outage():
     run = labkit.open_run("3c6e03")
     assert re.search("7,448.*lost.*87 ms", run.answer.heading)

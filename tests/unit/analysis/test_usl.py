@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 
 from labkit.analysis.statistics import curve_fitting, scalability_law
 
+pytestmark = pytest.mark.slow
+
 KNOWN = dict.fromkeys(scalability_law.PARAMETERS, (1e-9, 1.0))
 
 
@@ -87,6 +89,7 @@ def test_throughput_peak_is_reported_only_where_throughput_was_seen_to_fall(scat
     assert knees["falls"] >= 36
 
 
+@pytest.mark.quick
 def test_fit_tolerates_noise_but_not_a_systematic_misfit() -> None:
     rng = np.random.default_rng(7)
     users = np.repeat(USERS, 3)

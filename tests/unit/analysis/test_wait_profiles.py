@@ -12,6 +12,8 @@ from labkit.analysis.frames.wait_events import build_wait_profiles
 from labkit.results import json_files, layout
 from labkit.results.parquet import SCHEMAS
 
+pytestmark = pytest.mark.slow
+
 CPU, SYNC, LOCK = ("CPU", "CPU"), ("IPC", "SyncRep"), ("Lock", "tuple")
 
 
@@ -50,6 +52,7 @@ def test_an_idle_sample_counts_as_zero_and_a_missed_one_does_not(run):
     }
 
 
+@pytest.mark.quick
 def test_each_arm_has_a_sentence_with_the_figures_of_its_plot(run):
     first, second = (profile.describe_main_wait() for profile in build_wait_profiles(run).values())
     assert [float(n) for n in re.findall(r"\d[\d.]*", first)] == [10, 90]

@@ -183,6 +183,7 @@ def generate_cells(rng):
         yield code(*rng.sample([text, shown(frame), picture(rng.randbytes(9))], 3), source='input("Kill")')
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "name"), [(1, "a.md"), (2, "a.md"), (3, "a.html")])
 def test_every_line_table_cell_heading_and_picture_is_rendered(tmp_path, seed, name):
     nbformat.write(new_notebook(cells=list(generate_cells(random.Random(seed)))), tmp_path / "a.ipynb")

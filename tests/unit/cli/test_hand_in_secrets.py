@@ -135,6 +135,7 @@ def generate_cells(make_secret):
     yield code(printed=str(pd.Series({"name": "Ivan", "password": make_secret()})))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "suffix"), [(1, "md"), (2, "html"), (3, "md")])
 def test_generated_secrets_are_in_no_output(tmp_path, seed, suffix):
     rng, secrets = random.Random(seed), []

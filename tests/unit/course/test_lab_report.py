@@ -7,6 +7,8 @@ import labkit
 from labkit.course import lab_report, read_finding
 from labkit.course.lab_parameters import LAB_PARAMETERS
 
+pytestmark = pytest.mark.slow
+
 IN_TURNS = "c3a299"  # a valid sample without node_load, whose arms shared their memory
 
 

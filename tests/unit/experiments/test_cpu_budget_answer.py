@@ -14,6 +14,8 @@ from labkit.experiments.cpu_budget import figures, findings
 from labkit.experiments.cpu_budget.summary import build_summary_chart, summarize_run
 from labkit.results.store import Run
 
+pytestmark = pytest.mark.slow
+
 RATIOS = st.lists(st.floats(0.5, 2.0), min_size=1, max_size=8)
 
 
@@ -22,6 +24,7 @@ def sample() -> Run:
     return sample_of("cpu-budget")
 
 
+@pytest.mark.quick
 def test_summary_matches_the_speedup_table(sample: Run) -> None:
     table = findings.compute_speedups(sample).query("arm != 'primary-only'")
     said = sample.answer

@@ -12,6 +12,8 @@ from labkit.experiments.max_throughput import findings
 from labkit.experiments.max_throughput.parameters import MaxThroughput
 from labkit.results.store import Run, read_run
 
+pytestmark = pytest.mark.slow
+
 REASONS = ["p99 1.23e+03 ms", "12345 dropped", "678 failed", "answered 1234/s of 100000/s"]
 
 
@@ -35,6 +37,7 @@ def rates(run: Run) -> list[tuple[int, str]]:
     return [(round(row.value or 0), row.remark) for row in run.answer.rows if row.measure == "requests/s"]
 
 
+@pytest.mark.quick
 def test_interrupted_search_reports_its_progress_and_an_unknown_result(search: Run) -> None:
     answer = search.answer
     assert answer.says.startswith("Unknown")

@@ -17,6 +17,8 @@ from labkit.results.schema import LoadBlock
 from labkit.results.schema.events import ServerStalled
 from labkit.results.store import Run, read_run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def honest(make_run: MakeRun) -> Run:
@@ -40,6 +42,7 @@ def honest(make_run: MakeRun) -> Run:
     return read_run(run.path)
 
 
+@pytest.mark.quick
 def test_sample_run_shows_the_stall_only_under_the_open_loop() -> None:
     answer = sample_of("measuring-honestly").answer
     latency, service, slow, *_ = answer.rows

@@ -21,6 +21,8 @@ from labkit.experiments.service.pool_size_figure import plot_pool_size_sweep as 
 from labkit.experiments.service.summary import build_pool_size_follow_up
 from labkit.results.store import Run, RunStore
 
+pytestmark = pytest.mark.slow
+
 SIZES = (1, 2, 4, 8, 16, 32, 64)
 ROUNDS = 4
 
@@ -81,6 +83,7 @@ def test_smallest_sufficient_pool_size_is_reported_and_matches_queueing_theory(s
     assert sheet.axes[0].get_title().startswith("4 connections")
 
 
+@pytest.mark.quick
 def test_throughput_loss_of_an_oversized_pool_is_reported(sweep: Sweep) -> None:
     assert re.search(r"With 64 there are 3\d % fewer", build_pool_size_follow_up(sweep(a_pool(crowding=0.004))).answer)
 

@@ -22,6 +22,7 @@ def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return paths.runs_folder()
 
 
+@pytest.mark.slow
 def test_run_list_and_summary_agree_on_validity_and_cpu_interference(runs: Path, make_run: Callable[..., Run]) -> None:
     failing = make_run(rounds=1, failures={("get-user", "primary-only"): 900})
     quiet, shared = (

@@ -25,6 +25,8 @@ from labkit.results.schema.events import (
 )
 from labkit.results.store import Run, RunStore
 
+pytestmark = pytest.mark.slow
+
 LEVELS = ("off", "local", "remote_write", "on", "remote_apply")
 REPLICAS = ("pg2", "pg3")
 
@@ -146,6 +148,7 @@ def test_reads_that_missed_a_committed_row_are_counted_and_never_rounded_to_zero
     assert ("7 ms" in found.adds) == bool(missed)
 
 
+@pytest.mark.quick
 def test_summary_mentions_default_synchronous_commit_recovery_conflict_and_slot(run: Run) -> None:
     assert "synchronous_commit = on" in summarize_run(run).says
     promise, read, slot = (asked.answer for asked in summarize_run(run).next)

@@ -17,6 +17,8 @@ from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.experiments.concurrency_sweep.summary import summarize_run
 from labkit.results.store import Run
 
+pytestmark = pytest.mark.slow
+
 STEEP = {1: 3000, 2: 6100, 5: 14_000, 10: 19_000, 20: 21_544, 50: 9000, 100: 7500, 200: 7000, 500: 6900}
 """A peak and a drop to a third, which the Universal Scalability Law cannot fit."""
 SMOOTH = {n: 3000 * n / (1 + 0.05 * (n - 1) + 2e-4 * n * (n - 1)) for n in STEEP}
@@ -71,6 +73,7 @@ def test_decline_of_under_ten_percent_is_not_called_a_fall(measured: Callable[..
     assert summarize_run(run).adds.startswith("It took 5 users")
 
 
+@pytest.mark.quick
 def test_throughput_peak_is_reported_and_plotted_when_the_scalability_law_fits(measured: Callable[..., Run]) -> None:
     run = measured(SMOOTH)
     knee = float(sweep.compute_usl_parameters(run)["knee"].iloc[0])

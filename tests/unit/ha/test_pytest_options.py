@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 TEST = """
 from pytest_labkit import _read_options
 def test_plugin_options_are_parsed(pytestconfig):

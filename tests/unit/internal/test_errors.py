@@ -72,6 +72,7 @@ def test_every_remedy_is_a_valid_command_and_python_call_and_serializes() -> Non
                 checked.command(line.removeprefix("labkit "))
 
 
+@pytest.mark.slow
 def test_labkit_command_runs_the_cli_and_raises_on_failure(capfd: pytest.CaptureFixture[str]) -> None:
     labkit.command("rejoin --help")
     assert "Usage: labkit rejoin" in capfd.readouterr().out

@@ -123,6 +123,7 @@ def capture(log: str, *options: str) -> dict[str, Any]:
     return dict(json.loads(done.stdout))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOGS)
 def test_every_log_format_yields_the_original_calls(name: str) -> None:
     tally = Counter[str]()
@@ -202,6 +203,7 @@ def test_unsupported_log_format_is_refused_with_the_cause(log: str, cause: str) 
     assert (done.exit_code, cause in done.output) == (2, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [30, 1500])
 def test_deeply_nested_sql_is_captured_or_skipped_without_crashing(depth: int) -> None:
     nested = [

@@ -181,6 +181,7 @@ def test_block_with_only_a_generator_summary_appears_in_the_tables(make_run: Cal
     assert frames.per_second(run).empty
 
 
+@pytest.mark.slow
 def test_import_command_shows_a_k6_summary_beside_a_run_and_the_reference_report(
     tmp_path: Path, recorded_run: Run
 ) -> None:

@@ -34,6 +34,7 @@ with WorkerPool(1) as workers:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["script.py"], ["-m", "script"], ["-"]], ids=" ".join)
 def test_workers_need_no_main_guard_and_can_use_classes_of_the_script(words: list[str], tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT, encoding="utf-8")

@@ -25,6 +25,7 @@ def no_own_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_own_runs")
 @pytest.mark.parametrize(
     ("command", "samples"),
@@ -91,6 +92,7 @@ def test_comparison_names_the_group_of_each_differing_setting() -> None:
     assert (settings["fsync"], settings["shared_buffers"]) == ("A: on, B: on → off", "256MB")
 
 
+@pytest.mark.slow
 def test_short_summary_keeps_the_settings_and_the_warning_behind_that_about_fsync() -> None:
     answer = Answer(
         question="How fast?",

@@ -231,6 +231,7 @@ def test_coordinated_omission_run_pairs_closed_with_open_loop_and_a_server_with_
     assert (second.arm, second.against, second.differs) == ("A again", "A", [])
 
 
+@pytest.mark.slow
 def test_quorum_commit_experiment_omits_comparisons_that_change_two_factors() -> None:
     found = list_comparisons("quorum-commit", costs(QuorumCommit.build({"levels": "off,on,remote_apply"})))
     assert ("FIRST 1/on", "async/off") not in [(pair.arm, pair.against) for pair in found]

@@ -71,6 +71,7 @@ def store(tmp_path: Path) -> RunStore:
     return RunStore(tmp_path / "runs")
 
 
+@pytest.mark.slow
 def test_writing_the_first_row_group_imports_no_modules(tmp_path: Path) -> None:
     """The write happens under load, where an import (above all of pandas) would stall every user."""
     words = [sys.executable, "-c", FIRST_WRITE, str(tmp_path / "part.parquet")]
@@ -165,6 +166,7 @@ def test_unknown_status_raises_value_error(store: RunStore) -> None:
         store.create("read-scaling", {}).set_status("finished")
 
 
+@pytest.mark.slow
 def test_snapshot_of_many_row_versions_is_stored_as_one_row(store: RunStore) -> None:
     run = store.create("read-consistency", {})
     seen = np.array([[1, 0, 7], [1, 2, 7]])

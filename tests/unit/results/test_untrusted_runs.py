@@ -65,6 +65,7 @@ def test_run_with_unsafe_paths_special_files_or_invalid_fields_is_unreadable(
         read_run(run.path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["workload", "directory"])
 def test_a_run_with_a_control_character_in_a_name_is_listed_as_unreadable(run: Run, where: str) -> None:
     path = run.path.rename(f"{run.path}{CLEAR}") if where == "directory" else run.path
@@ -80,6 +81,7 @@ def test_a_run_with_a_control_character_in_a_name_is_listed_as_unreadable(run: R
         assert "\x1b" not in text
 
 
+@pytest.mark.slow
 def test_site_build_survives_any_exception_from_one_run(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -103,6 +105,7 @@ def test_table_with_a_control_character_in_a_node_name_is_unreadable(run: Run) -
         run.table("samples")
 
 
+@pytest.mark.slow
 def test_control_characters_in_messages_are_escaped_on_reading(run: Run) -> None:
     run.set_status("started")
     run.record_event(events.SamplerFailed(reason=CLEAR))
