@@ -6,10 +6,11 @@ import os
 import re
 import shlex
 import subprocess
+from dataclasses import dataclass, replace
 
 import pytest
 from bs4 import BeautifulSoup
-from fixtures.command_line import LABKIT
+from fixtures.command_line import HANG_DEADLINE_S, LABKIT
 from fixtures.optional_programs import needs
 
 import labkit
@@ -20,9 +21,39 @@ from labkit.analysis.report import html_embedding
 from labkit.clusters.system import procfs
 from labkit.kit.measuring import cpu_quota
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("lab_data")]
+pytestmark = [pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(HANG_DEADLINE_S + 300)]
 PER_NODE = ["cpu_percent", "memory_bytes", "read_bytes_per_s", "written_bytes_per_s"]
 IN_DOCKER = ["cached_bytes", "received_bytes_per_s", "sent_bytes_per_s"]
+
+
+@dataclass(frozen=True)
+class ReportJob:
+    """A target of the Makefile. Without `duration_s` or `only_workload`, the target's own values apply."""
+
+    target: str
+    duration_s: int | None = None
+    only_workload: str | None = None
+
+    def __str__(self) -> str:
+        return f"{self.target}-{self.duration_s}s" if self.duration_s else self.target
+
+
+FULL_REPORT, DOCKER_REPORT = ReportJob("report"), ReportJob("docker-report")
+SMALL_REPORT = ReportJob("report", duration_s=4, only_workload=GET_USER)
+each_report = pytest.mark.parametrize(
+    "made",
+    [
+        pytest.param(SMALL_REPORT, marks=pytest.mark.quick),
+        FULL_REPORT,
+        # The second workload takes the same path through the provider.
+        pytest.param(
+            replace(DOCKER_REPORT, only_workload=GET_USER), marks=[needs("docker"), pytest.mark.before_release]
+        ),
+    ],
+    ids=str,
+    indirect=True,
+    scope="module",
+)
 
 
 def arguments_of(target, *variables):
@@ -33,37 +64,44 @@ def arguments_of(target, *variables):
     return shlex.split(line)[1:]
 
 
-@pytest.fixture(
-    scope="module",
-    params=["report", pytest.param("docker-report", marks=[needs("docker"), pytest.mark.before_release])],
-)
+@pytest.fixture(scope="module", params=[FULL_REPORT, pytest.param(DOCKER_REPORT, marks=needs("docker"))], ids=str)
 def made(request):
-    """The run and the command's output. The table is smaller than by default: seeding takes long.
+    """Return the run and the command's output. The table is smaller than by default: seeding takes long.
 
-    Docker gets one workload, as the second takes the same path through the provider. benchmarks/speed keeps both.
+    benchmarks/speed uses the fixture's own parameters, and this file those of `each_report`.
     """
-    name, provider = f"report-{os.getpid()}", "docker" if "docker" in request.param else "embedded"
-    command = [LABKIT, *arguments_of(request.param, "USERS=20000"), "-p", f"cluster={name}", "--label", name + provider]
-    if provider == "docker" and request.module.__name__ == __name__:
-        command += ["-p", f"workloads={GET_USER}"]
+    job = request.param
+    name, provider = f"report-{os.getpid()}", "docker" if "docker" in job.target else "embedded"
+    duration = [f"DURATION={job.duration_s}"] if job.duration_s else []
+    command = [LABKIT, *arguments_of(job.target, "USERS=20000", *duration), "-p", f"cluster={name}"]
+    command += ["--label", f"{name}-{job}"]
+    if job.only_workload:
+        command += ["-p", f"workloads={job.only_workload}"]
     try:
         done = subprocess.run(
-            command, cwd=paths.project_folder(), capture_output=True, text=True, timeout=280, check=False
+            command, cwd=paths.project_folder(), capture_output=True, text=True, timeout=HANG_DEADLINE_S, check=False
         )
     finally:
         labkit.down(name, provider=provider, purge=True)
     assert done.returncode == 0, done.stderr
-    return labkit.open_run(name + provider), done
+    return labkit.open_run(f"{name}-{job}"), done
+
+
+@pytest.fixture
+def job(request):
+    """Return the job that `made` has run for this test."""
+    return request.node.callspec.params["made"]
 
 
 def count_workloads(run):
     return run.table().workload.nunique()
 
 
-def test_primary_is_busy_in_the_primary_only_arm_and_nearly_idle_when_replicas_serve_reads(made):
+@each_report
+def test_primary_is_busy_in_the_primary_only_arm_and_nearly_idle_when_replicas_serve_reads(made, job):
     run, _ = made
     usage = labkit.resources(run).query("metric == 'cpu_percent'")
-    for workload in [GET_USER] if run.record.provider == "docker" else [GET_USER, SEARCH_USERS]:
+    for workload in [job.only_workload] if job.only_workload else [GET_USER, SEARCH_USERS]:
         cpu = usage[usage.workload == workload].groupby(["arm", "node"])["value"].median()
         assert cpu[REPLICAS, "pg1"] < cpu[PRIMARY_ONLY, "pg1"] / 5, workload
         for replica in ("pg2", "pg3"):
@@ -81,12 +119,14 @@ def fewest_points(run):
     return min(points[series].min() for series in every)
 
 
-def test_every_metric_has_a_series_per_node_and_arm(made):
+@each_report
+def test_every_metric_has_a_series_per_node_and_arm(made, job):
     run, _ = made
     assert fewest_points(run) >= 2
-    assert run.per_second().groupby(["workload", "arm"]).size().min() >= 8
+    assert run.per_second().groupby(["workload", "arm"]).size().min() >= (job.duration_s or 8)
 
 
+@each_report
 def test_results_appear_in_the_heading_and_not_in_progress_output(made):
     run, done = made
     shared, *_ = rows = [row for row in run.answer.rows if row.measure == "requests/s"]
@@ -108,6 +148,7 @@ def test_results_appear_in_the_heading_and_not_in_progress_output(made):
         assert [arm.connections for arm in run.record.interleaved[-1].arms.values()] == [4, 8]
 
 
+@each_report
 def test_terminal_shows_throughput_p50_and_p99_and_each_change_is_the_ratio_of_its_figures(made):
     run, done = made
     for measure, metric in {"requests/s": "requests_per_s", "p50, ms": "p50_ms", "p99, ms": "p99_ms"}.items():
@@ -119,6 +160,7 @@ def test_terminal_shows_throughput_p50_and_p99_and_each_change_is_the_ratio_of_i
     assert len(done.stdout.splitlines()) < 24
 
 
+@each_report
 def test_report_page_shows_every_metric_without_a_click(made):
     run, _ = made
     page = run.report_path.read_text(encoding="utf-8")
@@ -140,6 +182,7 @@ def test_report_page_shows_every_metric_without_a_click(made):
     assert max(len(html_embedding._plain_text(cell)) for cell in re.findall(r"(?s)<td[^>]*>(.*?)</td>", page)) <= 150
 
 
+@each_report
 def test_report_page_has_the_primarys_rows_of_the_table_above_its_charts(made):
     run, _ = made
     page = BeautifulSoup(run.report_path.read_text(encoding="utf-8"), "html.parser")
@@ -151,6 +194,7 @@ def test_report_page_has_the_primarys_rows_of_the_table_above_its_charts(made):
     assert set(rows.xs("connections", level=1)["replicas"]) == {"0"}
 
 
+@pytest.mark.quick
 def test_make_variables_set_dataset_size_users_and_duration():
     words = arguments_of("report", "USERS=5000", "VUS=70", "DURATION=300")
     given = dict(word.split("=") for word in words if "=" in word)
