@@ -24,9 +24,9 @@ from typing import Any
 
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit.clusters.system.binaries import PostgresBinaries, find_embedded_postgres_root
+from labkit.clusters.system.fallback_folders import FALLBACK_ROOT, name_fallback
 from labkit.errors import ClusterError, ProviderUnavailable
 
-FALLBACK_ROOT = Path("/var/tmp")
 _LIBRARY_FOLDERS = ("usr/lib", "usr/lib64", "usr/lib/*-linux-*")
 _SETPRIV = "/usr/bin/setpriv"
 
@@ -167,17 +167,6 @@ def choose_server_folder(preferred: Path, account: ServerAccount) -> Path:
     if account.can_access(preferred.parent):
         return preferred
     return ensure_var_tmp_folder() / name_fallback(preferred)
-
-
-def name_fallback(preferred: Path) -> str:
-    """Return the name of the folder below /var/tmp that stands in for `preferred`."""
-    key = hashlib.sha256(str(preferred).encode()).hexdigest()[:10]
-    return f"{preferred.parent.name}-{key}"
-
-
-def is_fallback_folder(folder: Path) -> bool:
-    """Return whether `choose_server_folder` put `folder` below /var/tmp."""
-    return folder.parent.name.startswith("labkit-") and folder.parent.parent == FALLBACK_ROOT.resolve()
 
 
 def ensure_accessible_binaries(binaries: PostgresBinaries, account: ServerAccount) -> PostgresBinaries:

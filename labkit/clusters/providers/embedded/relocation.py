@@ -1,7 +1,7 @@
 """Embedded clusters whose folder was moved or copied: relocating them, stopping them, or refusing.
 
-A copy has the original's passwords, system identifier, ports and pid files. Until it is relocated, a connection to one of
-its ports would reach the original. So no `Cluster` object is handed out before `relocate_if_moved` has returned.
+A copy has the original's passwords, system identifier, ports and pid files. Until it is relocated, a connection to one
+of its ports would reach the original. So no `Cluster` object is handed out before `relocate_if_moved` has returned.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from labkit._internal import files
 from labkit._internal.remedies import Remedy
-from labkit.clusters.system import server_account
+from labkit.clusters.system import fallback_folders
 from labkit.errors import ClusterError
 
 T = TypeVar("T")
@@ -136,10 +136,10 @@ def _derive_paths(stored: ClusterState, folder: Path) -> ClusterState:
 
 def _belongs_to_another_folder(servers: Path, folder: Path) -> bool:
     """Return whether labkit chose `servers` for a cluster in another folder than `folder`."""
-    if server_account.is_fallback_folder(servers):
+    if fallback_folders.is_fallback_folder(servers):
         spellings = folder, folder.resolve(), read_creating_folder(folder)
         return not any(
-            path and _is_same_folder(path, folder) and servers.name == server_account.name_fallback(path / _SERVERS)
+            path and _is_same_folder(path, folder) and servers.name == fallback_folders.name_fallback(path / _SERVERS)
             for path in spellings
         )
     return servers.name == _SERVERS and not _is_same_folder(servers.parent, folder)
@@ -176,7 +176,7 @@ def write_cluster_state(clusters: Path, state: ClusterState) -> None:
     content: dict[str, Any] = {"schema": SCHEMA_VERSION, **asdict(state)}
     assert content["previous_servers"] is None, "a moved cluster must be relocated first"
     del content["previous_servers"]
-    if server_account.is_fallback_folder(state.servers) and not read_creating_folder(folder):
+    if fallback_folders.is_fallback_folder(state.servers) and not read_creating_folder(folder):
         files.write_atomically(folder / _CREATING_FOLDER_FILE, str(folder))
     for node in content["nodes"]:
         if not node["added"]:
