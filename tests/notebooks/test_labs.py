@@ -12,6 +12,7 @@ import sys
 import nbformat
 import pytest
 from fixtures import cheap_logins
+from fixtures.command_line import HANG_DEADLINE_S
 from fixtures.compose_stacks import UNPUBLISHED, running
 from fixtures.hand_ins import check_hand_in, render_on_github
 from fixtures.html_exports import images_in_exports
@@ -27,7 +28,7 @@ from labkit.course.own_stack.discovery.backend_api import API_PARAMETERS
 
 READ_REPLICAS, FAILOVER, OWN_EXPERIMENT, OWN_STACK, BY_HAND = outline.list_lab_notebooks()
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = pytest.mark.timeout(HANG_DEADLINE_S + 300)
 
 
 def run_with_papermill(notebook, checks, folder, **parameters):
@@ -42,7 +43,7 @@ def run_with_papermill(notebook, checks, folder, **parameters):
     parameters |= {"fail_if": "invalid"}
     options = [str(word) for pair in parameters.items() for word in ("-p", *pair)]
     command = [sys.executable, *list_papermill_arguments(), given, executed, "--no-progress-bar", *options]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=540, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_DEADLINE_S, check=False)
     assert done.returncode == 0, done.stderr[-4000:]
     results = labkit.collect(folder).query("notebook == 'out.ipynb'")
     assert results["valid"].all(), results["problem"]
@@ -63,9 +64,7 @@ def execute(lab_data, provider, tmp_path):
         notebook = run_with_papermill(notebook, checks, tmp_path, provider=provider, **parameters)
         if provider == "docker" or parameters.get("mode") == "async":  # the HTML exports depend on neither
             return sum("image/png" in out.get("data", {}) for cell in notebook.cells for out in cell.get("outputs", []))
-        figures = images_in_exports(notebook)
-        check_hand_in(tmp_path / "out.ipynb", figures)
-        return figures
+        return images_in_exports(notebook)
 
     yield run
     for name in names:
@@ -98,7 +97,7 @@ def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     "provider",
     [
         pytest.param("embedded", marks=pytest.mark.quick),
-        pytest.param("docker", marks=[needs("docker"), pytest.mark.before_release]),
+        pytest.param("docker", marks=needs("docker")),
     ],
 )
 @pytest.mark.xdist_group("lab-1")
@@ -124,13 +123,15 @@ assert len(comparisons) == (3 if sys.platform == "linux" or provider == "docker"
     assert (alone["connections"], moved["connections"]) == (4, 0)
     assert alone["CPU, % of a core"] > moved["CPU, % of a core"]
     assert values.loc["get-user, replicas", "errors"] == 0
-    assert figures == (6 if plain["series"].str.contains("CPU each").any() else 5)
+    assert figures == (7 if plain["series"].str.contains("CPU each").any() else 6)
     finding, conditions, evidence = split_report(check_hand_in(tmp_path / "out.ipynb", figures))
     assert all(fact in conditions for fact in ("| 5,000 |", "| 20 |", provider, "PostgreSQL 1", labkit.__version__))
     for workload in ("get-user", "search-users"):
         before, after = (values.loc[f"{workload}, {arm}", "requests/s"] for arm in ("primary only", "replicas"))
         change = format_relative_change(after / before - 1)
         assert f"{workload}, replicas {format_number(after)}" in finding
+        assert re.search(rf"{workload}, primary only (over )?[\d.]+ % busy", finding)  # the bars' alternative text
+        assert values.loc[f"{workload}, one user", "p50, ms"] > 0
         assert f"| per second | {format_number(before)} | {format_number(after)} | {change}" in evidence
 
 
@@ -168,7 +169,7 @@ def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, tmp_path, 
 
 
 @pytest.mark.parametrize("provider", ["embedded"])
-def test_lab_3_measures_index_speedup_fault_and_added_latency(execute):
+def test_lab_3_measures_index_speedup_fault_and_added_latency(execute, tmp_path):
     checks = """
 assert searches.requests_per_s["with index"] > searches.requests_per_s["without"], searches
 assert orders.table().errors.sum() == 0
@@ -177,6 +178,7 @@ assert labkit.frames.faults(reads.run).what.tolist() == [f"kill {victim.name}"]
 assert latency.p50_ms[25] >= 50, latency
 """
     assert execute(OWN_EXPERIMENT, checks, users=50_000, vus=4, duration_s=1) == 4
+    check_hand_in(tmp_path / "out.ipynb", 4)
 
 
 @needs("docker")

@@ -74,7 +74,7 @@ def _describe_change(run: Run, change: _LatencyChange) -> list[str]:
     before_ms, after_ms = _compute_mean_server_ms(change.before), _compute_mean_server_ms(change.after)
     mean_change = after_ms / before_ms - 1 if before_ms > 0 else 0.0
     for_connection = "for one of labkit's connections"
-    parts = f"{_format_signed_ms(wait_ms)} waiting {for_connection}, {_format_signed_ms(server_ms)} server time"
+    parts = f"{_format_signed_ms(wait_ms)} waiting {for_connection}, {_format_signed_ms(server_ms)} on the connection"
     # The server's part is rounded like the whole latency, and comes from a few requests. If that part is zero, or is
     # opposite to a clear change of the mean server time, it says nothing about the servers' speed.
     opposes_mean = float(server_ms) * mean_change < 0 and abs(mean_change) >= _SERVER_EXPLAINS * MIN_SUBSTANTIAL_CHANGE
@@ -89,7 +89,7 @@ def _describe_change(run: Run, change: _LatencyChange) -> list[str]:
     server_time = ""
     if mean_change / change.relative >= _SERVER_EXPLAINS:  # Behind a queue, a slow server shows as waiting.
         span = f"from {format_number(before_ms)} to {format_number(after_ms)} ms"
-        server_time = f"The wait follows the mean server time, which {verb} {span}."
+        server_time = f"The wait follows the mean time on the connection, which {verb} {span}."
     return list(filter(None, [split, server_time, next(filter(None, queues), "")]))
 
 

@@ -12,6 +12,8 @@ from labkit._internal.names import LOAD_TEST, PRIMARY_ONLY, REPLICAS
 from labkit._internal.number_formatting import format_number
 from labkit.analysis.frames import connection_waits, measured_blocks
 
+pytestmark = pytest.mark.slow
+
 COUNT = 2000
 
 
@@ -68,7 +70,7 @@ def test_uneven_queues_are_named_although_the_nodes_have_equal_means(queued_run)
     run = queued_run((5, 55), 4)
     assert connection_waits.compare_node_queues(run, "get-user", REPLICAS) == pytest.approx((5, 55), rel=0.01)
     assert "-p policy=least-in-flight" in run.answer.next[-1].answer
-    assert "mean server time" not in run.answer.next[-1].answer
+    assert "mean time on the connection" not in run.answer.next[-1].answer
     assert 'policy="least-in-flight"' in as_load_test(run).answer.adds
     run.update(blocks=[block.with_changes(policy="least-in-flight") for block in run.blocks])
     assert "policy" not in as_load_test(run).answer.adds
@@ -76,7 +78,7 @@ def test_uneven_queues_are_named_although_the_nodes_have_equal_means(queued_run)
 
 def test_slow_servers_behind_even_queues_are_named(queued_run):
     text = as_load_test(queued_run((60, 60), 8)).answer.adds
-    assert "mean server time" in text
+    assert "mean time on the connection" in text
     assert "uneven" not in text
 
 
@@ -116,6 +118,6 @@ def test_server_time_is_not_called_unchanged_beside_a_change_of_its_mean(queued_
     answer = as_load_test(queued_run((900, 900), 4.4, primary_wait_ms=800)).answer
     text = " ".join([answer.adds, *answer.notes])
     assert "waited longer" in text
-    assert "mean server time, which rose" in text
+    assert "mean time on the connection, which rose" in text
     assert "unchanged" not in text
-    assert not re.search(r"(\b0|−[\d.]+) ms server time", text)
+    assert not re.search(r"(\b0|−[\d.]+) ms on the connection", text)
