@@ -255,6 +255,7 @@ def test_balancers_route_reads_to_replicas_and_writes_to_the_primary(
     assert wait_until(lambda: routed_to("PGPOOL", written), 30, "Pgpool-II to take a write") == {"pg1"}
 
 
+@pytest.mark.before_release
 def test_pgpool_reattaches_a_restarted_replica(compose: Compose, routed_to: Callable[..., set[str]]) -> None:
     """Pgpool-II gets 30 s to detach the killed replica, and 60 s to reattach it after the restart."""
     compose("kill", "pg3")

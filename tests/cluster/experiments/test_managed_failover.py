@@ -46,6 +46,7 @@ def test_partitioned_primary_without_fencing_causes_split_brain(
     assert "divided" not in provider.list_cluster_names()
 
 
+@pytest.mark.before_release
 @needs("repmgr")
 def test_repmgr_with_fencing_stops_a_partitioned_primary(provider: EmbeddedProvider) -> None:
     try:

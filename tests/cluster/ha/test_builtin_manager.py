@@ -8,7 +8,14 @@ from pathlib import Path
 
 import pytest
 from fixtures.clusters import taken_port, write_wal
-from fixtures.manager_contract import ManagedContract, folder_of, new_primary, rows, to_take_over
+from fixtures.manager_contract import (
+    ManagedContract,
+    ManagedRecoveryContract,
+    folder_of,
+    new_primary,
+    rows,
+    to_take_over,
+)
 
 from labkit.clusters.fault_injection import stop_wal_receiver
 from labkit.clusters.node import query_role_or_none
@@ -188,6 +195,10 @@ def test_no_failover_happens_while_the_failover_watcher_is_down(cluster: Managed
 
 class TestContract(ManagedContract):
     """What every manager guarantees."""
+
+
+class TestRecoveryContract(ManagedRecoveryContract):
+    """Switchover, recovery and restart, which every manager supports."""
 
 
 def test_up_reuses_a_running_managed_cluster_and_accepts_new_failover_timings(cluster: ManagedCluster) -> None:

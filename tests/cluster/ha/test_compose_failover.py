@@ -168,6 +168,7 @@ def test_stale_replica_is_not_promoted_and_two_primaries_are_reported(tmp_path: 
         assert any(f"would start {new.name} again" in message for message in logged)
 
 
+@pytest.mark.before_release
 @needs("patroni")
 def test_patroni_promotes_and_labkit_waits(tmp_path: Path) -> None:
     with running(PATRONI, tmp_path) as project:

@@ -22,6 +22,7 @@ from fixtures.command_line import LABKIT
 from fixtures.manager_contract import (
     ROWS,
     ManagedContract,
+    ManagedRecoveryContract,
     asking_for_passwords,
     folder_of,
     left_of,
@@ -99,6 +100,7 @@ for owner, step in (etcd.Etcd, "put"), (deployment.PatroniDeployment, "start"):
 """
 
 
+@pytest.mark.before_release
 def test_killed_adoption_by_patroni_is_recorded_as_unfinished_and_can_be_retried(plain: Cluster) -> None:
     """Kill `up` just before it writes to etcd, then before Patroni starts. The `managed` fixture finishes the job."""
     words = [sys.executable, "-c", KILLED_UP, plain.name]
@@ -134,6 +136,7 @@ for scheme in ("http", "https"):
 """
 
 
+@pytest.mark.before_release
 def test_another_os_user_cannot_raise_an_etcd_alarm(managed: PatroniCluster, neighbour) -> None:
     port = manager_record.read(managed.name).ports["etcd1.client"]
     assert neighbour.python(ALARM, str(port)).stdout.split() == ["refused", "refused"]
@@ -154,6 +157,7 @@ def test_etcd_and_the_rest_api_reject_unauthenticated_changes(managed: PatroniCl
     assert get_embedded_server(managed.nodes[0]).state.folder.stat().st_mode & 0o077 == 0
 
 
+@pytest.mark.before_release
 def test_idle_connections_do_not_block_the_rest_api(cluster: PatroniCluster) -> None:
     port = cluster.rest[cluster.primary().name]
     with contextlib.ExitStack() as stack:
@@ -164,6 +168,7 @@ def test_idle_connections_do_not_block_the_rest_api(cluster: PatroniCluster) -> 
         assert silent[-1].recv(100).startswith(b"HTTP/1.0 200"), "the responses came before these were dropped"
 
 
+@pytest.mark.before_release
 def test_servers_can_be_attached_by_one_rest_api_url(cluster: PatroniCluster) -> None:
     (first, *_) = cluster.rest.values()
     found = read_connection_strings({"LABKIT_ATTACH": f"http://reader@127.0.0.1:{first}"})
@@ -172,6 +177,7 @@ def test_servers_can_be_attached_by_one_rest_api_url(cluster: PatroniCluster) ->
     }
 
 
+@pytest.mark.before_release
 def test_up_reuses_running_agents_and_rejects_a_different_topology(managed: PatroniCluster) -> None:
     before = {name: agent.process() for name, agent in managed.agents.items()}
     again = PatroniManager().up(SPEC)
@@ -207,6 +213,7 @@ def test_switchover_promotes_the_requested_node_and_haproxy_follows(managed: Pat
         )
 
 
+@pytest.mark.before_release
 def test_synchronous_method_sets_the_patroni_mode_and_rejects_an_impossible_quorum(managed: PatroniCluster) -> None:
     replicas = [node.name for node in managed.replicas()]
     assert managed.synchronous("FIRST", 1, "remote_apply") in (
@@ -217,6 +224,7 @@ def test_synchronous_method_sets_the_patroni_mode_and_rejects_an_impossible_quor
     assert managed.synchronous("off") == dict.fromkeys(replicas, "async")
 
 
+@pytest.mark.before_release
 def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(managed: PatroniCluster) -> None:
     """Check the rule in candidates.py where it matters: the lagging replica sorts first by name."""
     old, (behind, ahead) = managed.primary(), managed.replicas()
@@ -245,6 +253,7 @@ def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(manag
     assert (first["detected"].node, first["promoted"].node) == (old.name, ahead.name)
 
 
+@pytest.mark.before_release
 def test_no_replica_is_promoted_while_a_quorum_member_is_down(managed: PatroniCluster) -> None:
     managed.synchronous("ANY", 1, "on")
     old, (left, gone) = managed.primary(), managed.replicas()
@@ -289,6 +298,7 @@ def test_acknowledged_rows_survive_a_killed_node(managed: PatroniCluster) -> Non
     managed.wait_healthy()
 
 
+@pytest.mark.before_release
 def test_up_recovers_after_all_processes_are_killed(managed: PatroniCluster) -> None:
     """Imitate a power loss that also kills labkit. Another cluster of the same name in etcd is refused."""
     before, leader = rows(managed), managed.leader()
@@ -319,6 +329,12 @@ class TestContract(ManagedContract):
     """What every manager guarantees."""
 
 
+@pytest.mark.before_release
+class TestRecoveryContract(ManagedRecoveryContract):
+    """Switchover, recovery and restart, which every manager supports."""
+
+
+@pytest.mark.before_release
 def test_purge_after_a_killed_up_leaves_nothing(prepared: ClusterTemplate) -> None:
     """`labkit up` is killed as soon as the first program beside the servers runs."""
     name = "patroni-killed"
@@ -338,6 +354,7 @@ def test_purge_after_a_killed_up_leaves_nothing(prepared: ClusterTemplate) -> No
     assert left_of(servers) == []
 
 
+@pytest.mark.before_release
 def test_failed_adoption_by_patroni_restores_the_unmanaged_cluster(
     prepared: ClusterTemplate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -362,6 +379,7 @@ def test_failed_adoption_by_patroni_restores_the_unmanaged_cluster(
         embedded.down(name, purge=True)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("last", ["pg1", "pg2"])
 def test_interrupted_adoption_by_patroni_restores_the_last_writable_server_as_primary(
     prepared: ClusterTemplate, monkeypatch: pytest.MonkeyPatch, last: str

@@ -8,7 +8,15 @@ from pathlib import Path
 
 import pytest
 from fixtures.clusters import taken_port, write_wal
-from fixtures.manager_contract import ManagedContract, another_than, put, put_table, seen, to_take_over
+from fixtures.manager_contract import (
+    ManagedContract,
+    ManagedRecoveryContract,
+    another_than,
+    put,
+    put_table,
+    seen,
+    to_take_over,
+)
 from fixtures.optional_programs import needs
 
 from labkit._internal import paths
@@ -63,6 +71,7 @@ def cluster(taken_over: PgAutoFailoverCluster) -> PgAutoFailoverCluster:
     return taken_over
 
 
+@pytest.mark.before_release
 def test_failed_adoption_by_pg_auto_failover_restores_the_unmanaged_cluster(
     plain: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -105,6 +114,7 @@ def test_password_files_are_readable_only_by_the_server_user(cluster: PgAutoFail
     assert all(file.stat().st_mode & 0o077 == 0 for file in holding)
 
 
+@pytest.mark.before_release
 def test_up_finds_the_running_cluster_and_restarts_nothing(cluster: PgAutoFailoverCluster) -> None:
     pids = {node.name: node.control.describe_location()["pid"] for node in cluster.nodes}
     again = MANAGER.up(SPEC)
@@ -118,6 +128,11 @@ def test_up_finds_the_running_cluster_and_restarts_nothing(cluster: PgAutoFailov
 
 class TestContract(ManagedContract):
     """What every manager guarantees."""
+
+
+@pytest.mark.before_release
+class TestRecoveryContract(ManagedRecoveryContract):
+    """Switchover, recovery and restart, which every manager supports."""
 
 
 def hold_back(cluster: PgAutoFailoverCluster, nodes: Sequence[Node], records: int, last: str) -> int:
@@ -179,6 +194,7 @@ def test_killed_primary_is_replaced_by_the_replica_with_the_most_wal(cluster: Pg
     assert cluster.primary().name == new.name, "the old primary is now a replica"
 
 
+@pytest.mark.before_release
 def test_synchronous_method_rejects_unsupported_modes_and_can_turn_sync_replication_off(
     cluster: PgAutoFailoverCluster,
 ) -> None:
@@ -189,6 +205,7 @@ def test_synchronous_method_rejects_unsupported_modes_and_can_turn_sync_replicat
     assert cluster.primary().settings(["synchronous_standby_names"]) == {"synchronous_standby_names": ""}
 
 
+@pytest.mark.before_release
 def test_replica_that_lags_too_far_is_not_promoted(cluster: PgAutoFailoverCluster) -> None:
     predicted, old = kill_primary(cluster, hold_back(cluster, cluster.replicas(), 20_000, "nowhere else"), {})
     assert predicted is None
@@ -205,6 +222,7 @@ def test_replica_that_lags_too_far_is_not_promoted(cluster: PgAutoFailoverCluste
     assert "nowhere else" in seen(cluster.primary())
 
 
+@pytest.mark.before_release
 def test_priority_0_replica_passes_its_wal_to_the_promoted_node(cluster: PgAutoFailoverCluster) -> None:
     behind, ahead = cluster.replicas()
     cluster.set_candidate_priorities({ahead.name: 0})
@@ -213,6 +231,7 @@ def test_priority_0_replica_passes_its_wal_to_the_promoted_node(cluster: PgAutoF
     assert "fetched" in seen(behind)
 
 
+@pytest.mark.before_release
 def test_a_taken_port_is_named_before_anything_starts(taken_over: PgAutoFailoverCluster) -> None:
     EmbeddedProvider().down(NAME)
     with taken_port(taken_over.nodes[1].port) as port, pytest.raises(ClusterError, match=f"pg2: port {port} is taken"):
@@ -220,6 +239,7 @@ def test_a_taken_port_is_named_before_anything_starts(taken_over: PgAutoFailover
     assert not any(agent.running() for agent in [*taken_over.agents.values(), *taken_over.stores])
 
 
+@pytest.mark.before_release
 def test_cluster_whose_postgres_lacks_the_extension_is_refused(own_cluster: Cluster) -> None:
     if binaries.has_extension(Path(own_cluster.binaries), EXTENSION):
         pytest.skip("every PostgreSQL that labkit would take here has the extension")

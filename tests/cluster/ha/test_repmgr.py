@@ -8,7 +8,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from fixtures.manager_contract import ManagedContract, another_than, put, put_table, seen, to_take_over
+from fixtures.manager_contract import (
+    ManagedContract,
+    ManagedRecoveryContract,
+    another_than,
+    put,
+    put_table,
+    seen,
+    to_take_over,
+)
 from fixtures.optional_programs import needs
 
 from labkit._internal import paths
@@ -89,6 +97,7 @@ def test_killed_primary_is_replaced_and_stays_down_until_rejoined(cluster: Repmg
     cluster.synchronous("off")
 
 
+@pytest.mark.before_release
 def test_restarted_old_primary_causes_split_brain_until_rejoined(cluster: RepmgrCluster) -> None:
     old, last = cluster.primary(), cluster.replicas()[-1]
     fault = ManagedFault.parse("node-killed")
@@ -113,6 +122,12 @@ class TestContract(ManagedContract):
     """The guarantees that all managers share."""
 
 
+@pytest.mark.before_release
+class TestRecoveryContract(ManagedRecoveryContract):
+    """Switchover, recovery and restart, which every manager supports."""
+
+
+@pytest.mark.before_release
 def test_repmgr_promotes_the_replica_that_labkit_predicts(cluster: RepmgrCluster) -> None:
     """One replica lags, one has paused replay, and one has priority 0. The last two have received all WAL.
 
@@ -147,6 +162,7 @@ def test_repmgr_promotes_the_replica_that_labkit_predicts(cluster: RepmgrCluster
     set_priority(again, never, 100)
 
 
+@pytest.mark.before_release
 def test_repmgr_does_not_promote_without_a_majority_of_replicas(cluster: RepmgrCluster) -> None:
     old = cluster.primary()
     left, *others = cluster.replicas()
@@ -183,6 +199,7 @@ def survey_replicas(cluster: RepmgrCluster, old: Node, priorities: dict[str, int
             session.close()
 
 
+@pytest.mark.before_release
 @pytest.mark.usefixtures("plain")
 def test_failed_change_of_settings_leaves_repmgr_and_replication_running(cluster: RepmgrCluster) -> None:
     roles = cluster.roles()
@@ -192,6 +209,7 @@ def test_failed_change_of_settings_leaves_repmgr_and_replication_running(cluster
     assert cluster.roles() == roles
 
 
+@pytest.mark.before_release
 def test_invalid_spec_or_missing_extension_is_rejected_before_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     for wrong, why in (
         (replace(SPEC, timings={"monitor_interval_secs": 0}), "1 or more"),

@@ -111,12 +111,14 @@ def test_each_balancer_spreads_reads_over_the_replicas(
         psycopg.connect(make_conninfo(running.read(), password="guessed"))
 
 
+@pytest.mark.before_release
 def test_haproxy_balances_replicas_round_robin(fronted: Cluster, fronts: Mapping[str, RunningBalancer]) -> None:
     """Envoy is not tested, because each of its threads has a separate round-robin order."""
     found = Counter(node_behind(fronted, fronts["haproxy"].read()) for _ in range(10))
     assert found == {"pg2": 5, "pg3": 5}
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("name", ROLE_AWARE)
 def test_read_and_write_endpoints_each_accept_the_configured_number_of_clients(
     fronts: Mapping[str, RunningBalancer], name: str
@@ -154,6 +156,7 @@ input("connected\\n")
 """
 
 
+@pytest.mark.before_release
 def test_idle_connections_from_another_os_user_do_not_block_health_checks(
     fronts: Mapping[str, RunningBalancer], neighbour: User
 ) -> None:
@@ -168,6 +171,7 @@ def test_idle_connections_from_another_os_user_do_not_block_health_checks(
         silent.communicate("\n")
 
 
+@pytest.mark.before_release
 def test_health_check_with_a_lag_that_is_not_a_number_fails(fronts: Mapping[str, RunningBalancer]) -> None:
     assert fronts
     for role in ("primary", "replica"):
@@ -176,6 +180,7 @@ def test_health_check_with_a_lag_that_is_not_a_number_fails(fronts: Mapping[str,
             assert b" 503 " in client.recv(100)
 
 
+@pytest.mark.before_release
 def test_slow_clients_do_not_block_health_checks_and_are_dropped(fronts: Mapping[str, RunningBalancer]) -> None:
     port = health_port()
     with ExitStack() as held:
@@ -191,6 +196,7 @@ def test_slow_clients_do_not_block_health_checks_and_are_dropped(fronts: Mapping
     assert fronts
 
 
+@pytest.mark.before_release
 def test_envoy_keeps_a_backend_after_one_failed_health_check(
     fronted: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -224,11 +230,13 @@ def test_envoy_keeps_a_backend_after_one_failed_health_check(
         wait_until(answered, 20, "four checks", interval_s=0.05)
 
 
+@pytest.mark.before_release
 def test_pgbouncer_has_no_write_endpoint(fronts: Mapping[str, RunningBalancer]) -> None:
     with pytest.raises(ClusterError, match=r"not know.*primary"):
         fronts["pgbouncer"].write()
 
 
+@pytest.mark.before_release
 def test_attaching_through_a_connection_pooler_is_refused(
     fronts: Mapping[str, RunningBalancer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -259,6 +267,7 @@ def test_killed_replica_gets_no_reads_until_it_restarts(
         wait_routes_to(fronted, running.read(), stays.name, goes.name)
 
 
+@pytest.mark.before_release
 def test_replica_beyond_max_lag_bytes_gets_no_reads(fronted: Cluster, fronts: Mapping[str, RunningBalancer]) -> None:
     """Pgpool-II falls back to the primary."""
     primary, (near, far) = fronted.primary(), fronted.replicas()
@@ -291,6 +300,7 @@ def test_role_aware_balancers_follow_a_failover(fronted: Cluster, fronts: Mappin
             connection.rollback()
 
 
+@pytest.mark.before_release
 def test_balancer_startup_errors_name_their_cause(
     fronted: Cluster, fronts: Mapping[str, RunningBalancer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -323,6 +333,7 @@ def test_balancer_startup_errors_name_their_cause(
             balancer(name).check_installed_version()
 
 
+@pytest.mark.before_release
 def test_balancer_command_routes_reads_and_writes_until_ctrl_c(fronted: Cluster) -> None:
     """Use a different mode from the module's Pgpool-II, which is running at the same time."""
     words = ["balancer", "pgpool", "--mode", "statement", "--name", fronted.name]
