@@ -283,28 +283,29 @@ class Parameters(BaseModel, metaclass=ModelType):
             # Replace invalid values by their defaults, so that the combinations can still be checked.
             parameters = validate({name: value for name, value in values.items() if name not in invalid})
         parameters._replace_auto(automatic)
-        explicit = parameters.model_fields_set if info.context is None else info.context - automatic
-        problems += parameters.find_conflicts() + _find_ignored_value_problems(parameters, explicit)
+        explicit = parameters.model_fields_set | automatic if info.context is None else info.context
+        problems += parameters.find_conflicts() + _find_ignored_value_problems(parameters, explicit, automatic)
         if problems:
             raise BadInput(problems)
         return parameters
 
 
-def _find_ignored_value_problems(p: Parameters, names: Set[str]) -> list[str]:
+def _find_ignored_value_problems(p: Parameters, names: Set[str], automatic: Set[str] = frozenset()) -> list[str]:
     """Return a problem for each parameter in `names` whose value would be ignored.
 
     With `run_id` or `resume`, the parameters of the recorded run apply. A different value would have no effect, and
-    would be misleading next to that run's results.
+    would be misleading next to that run's results. The parameters in `automatic` were "auto", which fits any run.
     """
     values = p.as_dict()
     run_parameter = next((name for name in _RUN_REFERENCES if values.get(name)), None)
     # If every parameter is given, the caller probably passed the result of `as_dict()` instead of choosing each value.
     # In that case, check only the values that differ from their defaults.
     all_given, fields = names >= values.keys(), type(p).model_fields
+    checked = names - {run_parameter, *_NEUTRAL_PARAMETERS, *automatic}
     explicit = {
         name: value
         for name, value in values.items()
-        if name in names - {run_parameter, *_NEUTRAL_PARAMETERS} and not (all_given and value == fields[name].default)
+        if name in checked and not (all_given and value == fields[name].default)
     }
     if run_parameter is None or not explicit:
         return []
