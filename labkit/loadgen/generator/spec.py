@@ -6,6 +6,7 @@ import itertools
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from pathlib import Path
 from typing import Literal
 
@@ -169,7 +170,6 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
             remedy=make_text_remedy(f"check that there are {len(shards)} free workers, and each reaches the servers"),
         )
     cut_short = [shard.cut_short for shard in shards]
-    idle = [shard.generator_idle_fraction for shard in shards if shard.generator_idle_fraction is not None]
     return LoadStats(
         from_ns=from_ns,
         warm_until_ns=last_to_start.warm_until_ns,
@@ -178,8 +178,8 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
         measured=sum(shard.measured for shard in shards),
         dropped=sum(shard.dropped for shard in shards),
         generator_cpu_percent=max(shard.generator_cpu_percent for shard in shards),
-        generator_idle_fraction=min(idle) if len(idle) == len(shards) else None,
-        suspended_ns=max(shard.suspended_ns for shard in shards),
+        generator_idle_fraction=_find_lowest_idle_fraction(shards),
+        suspended_ns=max(map(attrgetter("suspended_ns"), shards)),
         pool_busy_fraction=float(np.mean([shard.pool_busy_fraction for shard in shards])),
         late_ns=max(shard.late_ns for shard in shards),
         interrupted=interrupted,
@@ -189,3 +189,9 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
         clock_bound_ns=max(shard.clock_bound_ns for shard in shards),
         reported=last_to_start.reported,  # Only an external generator sets this field, and it has a single shard.
     )
+
+
+def _find_lowest_idle_fraction(shards: Sequence[LoadStats]) -> float | None:
+    """Return the idle share of the busiest shard; None if that of any shard is unknown."""
+    known = [shard.generator_idle_fraction for shard in shards if shard.generator_idle_fraction is not None]
+    return min(known) if len(known) == len(shards) else None
