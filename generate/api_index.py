@@ -22,7 +22,7 @@ _INTRODUCTIONS = {
     _ERRORS: "",
     "labkit.frames": "These functions return a run's data for analysis, most of them as a DataFrame.",
     "labkit.tables": "The tables are DataFrames of text. In a comparison, A is the baseline and B the candidate.",
-    "labkit.plots": "`side_by_side` and `by_users` take runs. The other functions take DataFrames.",
+    "labkit.plots": "`side_by_side`, `by_users` and `cpu_shares` take runs. The other functions take DataFrames.",
     _PANELS: "Pass these to `labkit.plots.beside`.",
     "labkit.sentences": "A is the baseline, and B is the candidate.",
     _OLDER: (

@@ -38,6 +38,7 @@ FUNCTIONS = {
         "collect",
         *("frames.faults", "frames.errors", "frames.not_measured", "frames.per_second"),
         *("frames.side_by_side", "tables.side_by_side", "plots.side_by_side", "plots.by_users"),
+        *("frames.saturation", "plots.cpu_shares"),
     ),
 }
 _RUN_STORAGE_MEMBERS = (

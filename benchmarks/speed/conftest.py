@@ -15,6 +15,7 @@ pytest_plugins = [
     "fixtures.http_service",
     "fixtures.notebook_cells",
     "fixtures.run_command",
+    "fixtures.slowed_generator",
     "fixtures.synthetic_runs",
 ]
 

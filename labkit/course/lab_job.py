@@ -17,6 +17,7 @@ import psycopg
 from labkit._internal import files, progress
 from labkit._internal.error_scrolling import scroll_to_error
 from labkit._internal.remedies import Remedy, make_text_remedy
+from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.charts.notebook_output import display_outputs
 from labkit.clusters import providers, reservation
 from labkit.clusters.cluster import Cluster
@@ -88,13 +89,14 @@ class LabJob:
         display_outputs([lab_report.build_conditions(cluster, {**(facts or {}), **self._labelled_parameters})])
 
     def show_finding(self, sentences: Sequence[str], runs: Mapping[str, Run]) -> None:
-        """Display the lab's finding, cut to four sentences. If one of the named `runs` is invalid, it says so first."""
+        """Display the lab's finding. If one of the named `runs` is invalid, it says so first."""
         display_outputs([lab_report.build_finding(sentences, runs)])
 
     def show_comparison(self, runs: Mapping[str, Run]) -> None:
-        """Display the finding and a bar chart of named load tests that each compare the primary with the replicas."""
+        """Display the finding, and bars of the results and the CPU use, for runs that compare primary and replicas."""
         self.show_finding(read_finding.describe_comparisons(runs), runs)
         display_outputs(read_finding.chart_comparisons(runs).to_cell_outputs())
+        display_outputs(build_cpu_shares_chart(runs).to_cell_outputs())
 
     def show_warnings(self, runs: Mapping[str, Run]) -> None:
         """Display each warning of the named `runs` once, with the runs that it concerns; nothing if there is none."""

@@ -17,7 +17,6 @@ from labkit.clusters.cluster import Cluster
 from labkit.results.schema.answer import PAUSED_REPLAY_TAG, STALE_REPLICA_TAG
 from labkit.results.store import Run
 
-_MAX_FINDING_SENTENCES = 4
 _PROVIDERS = {
     "embedded": "embedded (processes on this machine)",
     "docker": "docker (a container for each server)",
@@ -28,7 +27,7 @@ _LEFT = "text-align: left"
 
 def build_finding(sentences: Sequence[str], runs: Mapping[str, Run]) -> CellOutput:
     """Render a finding with its first sentence in bold. A sentence on invalid runs and stale replicas comes first."""
-    first, *others = [*name_unreliable_runs(runs), *filter(None, sentences)][:_MAX_FINDING_SENTENCES]
+    first, *others = [*name_unreliable_runs(runs), *filter(None, sentences)]
     return build_html_output(tag("strong", render_inline_code(first)) + " " + render_inline_code(" ".join(others)))
 
 

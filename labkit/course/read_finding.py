@@ -18,22 +18,22 @@ from labkit.analysis.charts.markup import TONES, SideBySideCharts, Tone
 from labkit.analysis.frames import compared_loads, disturbed_blocks
 from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.frames.saturation_rules import Saturation
 from labkit.analysis.report.side_by_side_table import format_usage
 from labkit.analysis.summaries import paired_changes
 from labkit.analysis.summaries.load_comparison import estimate_change
 from labkit.analysis.summaries.read_load_summary import describe_load
-from labkit.course.lab_report import name_unreliable_runs
 from labkit.experiments.read_scaling import opening
 from labkit.results.schema.answer import KeyFigure
 from labkit.results.store import Run
 
 
 def describe_comparisons(runs: Mapping[str, Run]) -> list[str]:
-    """Describe how the replicas differ from the primary alone in the valid runs, in at most four sentences."""
+    """Describe how the replicas differ from the primary alone in the valid runs, and name each workload's limit."""
     pairs = [pair for run in runs.values() if not run.answer.problems and (pair := _find_primary_and_replicas(run))]
     with_quota = [pair for pair in pairs if opening.get_main_comparison_cpu_limit(pair[0].run)]
     shared = [pair for pair in pairs if pair not in with_quota]
-    sentences = _describe_shared_cores(shared, is_brief=bool(name_unreliable_runs(runs))) if shared else []
+    sentences = _describe_shared_cores(shared) if shared else []
     if with_quota:
         sentences += [
             opening.describe_cpu_quota_result(row, is_named=True) for row in _compare_throughput(*with_quota[0])
@@ -50,17 +50,17 @@ def _find_primary_and_replicas(run: Run) -> tuple[ComparedLoad, ComparedLoad] | 
     return (before, after) if before and after else None
 
 
-def _describe_shared_cores(pairs: list[tuple[ComparedLoad, ComparedLoad]], *, is_brief: bool) -> list[str]:
-    """Describe the primary's resources in the first pair of loads, and the throughput of all pairs.
-
-    `is_brief` omits load and memory, which leaves room in the finding for a sentence on unreliable runs.
-    """
+def _describe_shared_cores(pairs: list[tuple[ComparedLoad, ComparedLoad]]) -> list[str]:
+    """Describe the primary's resources in the first pair of loads, and the throughput and limit of all pairs."""
     before, after = pairs[0]
     rows = [row for pair in pairs for row in _compare_throughput(*pair)]
-    throughput = opening.describe_throughput(before.run, rows, before.arm)[0]
+    limits: dict[str, Saturation] = {}
+    for baseline, candidate in pairs:
+        limits |= opening.find_limits(baseline.run, baseline.arm, candidate.arm)
     cpu = opening.describe_primary_cpu(before.run, before.arm, after.arm)
-    details = _describe_load_and_memory(before, after) if cpu and not is_brief else ""
-    return [cpu, details, throughput]
+    details = _describe_load_and_memory(before, after) if cpu else ""
+    throughput = opening.describe_throughput(before.run, rows, limits)
+    return [opening.describe_generator_limit(limits), cpu, details, *throughput]
 
 
 def _compare_throughput(before: ComparedLoad, after: ComparedLoad) -> list[KeyFigure]:
@@ -68,11 +68,13 @@ def _compare_throughput(before: ComparedLoad, after: ComparedLoad) -> list[KeyFi
 
 
 def _describe_load_and_memory(before: ComparedLoad, after: ComparedLoad) -> str:
-    """Describe the primary's load and memory, as far as each arm has figures of its own."""
+    """Describe the primary's load and memory, as far as each arm has figures of its own that are not estimates."""
     primary, clauses = compared_loads.find_primary(before.run) or NO_NODE, []
     for metric, name, unit, divisor in (("node_load", "load", "tasks", 1), ("memory_bytes", "memory", "MiB", MIB)):
         first, second = (load.read_figure(primary, metric) / divisor for load in (before, after))
-        if math.isfinite(first + second) and not before.is_shared_with_other_arms(primary, metric):
+        # Without /proc, as on macOS, memory is estimated from resident set sizes, which exaggerate its change.
+        is_estimate = metric == "memory_bytes" and before.run.record.disk_write_source == "pg_stat_io"
+        if math.isfinite(first + second) and not is_estimate and not before.is_shared_with_other_arms(primary, metric):
             clauses.append(f"its {name} went from {format_usage(first)} to {format_usage(second)} {unit}")
     return f"That was with {before.workload}, where {join_with_and(clauses)}." if clauses else ""
 

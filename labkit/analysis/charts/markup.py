@@ -15,11 +15,12 @@ from markupsafe import Markup, escape
 from labkit._internal import names
 from labkit.analysis.charts.notebook_output import CellOutput, display_outputs
 
-Tone = Literal["blue", "red", "green", "purple", "yellow", "sky", "grey"]
+Tone = Literal["blue", "red", "green", "purple", "yellow", "sky", "grey", "pale"]
 """Colours that colour-blind readers can distinguish. Red marks a loss, a worse result or the second of two arms."""
 TONES: tuple[Tone, ...] = ("blue", "red", "green", "purple", "yellow", "sky", "grey")
 COLOURS = dict(zip(TONES, ("#0072b2", "#c4480a", "#00855f", "#b0558a", "#b87800", "#4aa3d6", "#7b848f"), strict=True))
 """Colour name -> hex code in the light theme. The style sheet answer.css has the same values."""
+COLOURS["pale"] = "#dde1e6"  # for an empty share, such as idle cores; no series gets it
 _ARM_TONES: dict[str, Tone] = {
     names.PRIMARY_ONLY: "blue",
     names.REPLICAS: "red",

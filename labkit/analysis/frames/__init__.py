@@ -20,6 +20,7 @@ second count the successful responses that arrived in that part.
     not_measured(run)  the metrics that are missing, and why
     disk_space(run)    each server's disk usage at the first and the last sample
     utilisation(run)   utilisation of servers, load generator, labkit, other programs and connections
+    saturation(runs)   the resource that limited each workload and arm
     host_cpu(run)      the machine's CPU usage in each block, by consumer
     disturbances(run)  a warning if other programs took CPU from the measurement
     disturbed_blocks   the numbers of the blocks in which other programs took CPU
@@ -40,6 +41,7 @@ from labkit.analysis.frames.node_time_series import by_node
 from labkit.analysis.frames.reference_report import reference
 from labkit.analysis.frames.request_stats import ecdf, errors, headline, is_open, per_second, rounds, scripts
 from labkit.analysis.frames.resource_samples import disk_space, not_measured, resources
+from labkit.analysis.frames.saturation_rules import saturation
 from labkit.analysis.frames.utilisation_and_validity import (
     littles_law,
     piled_up,
@@ -68,6 +70,7 @@ __all__ = [
     "reference",
     "resources",
     "rounds",
+    "saturation",
     "scripts",
     "side_by_side",
     "unaccounted",

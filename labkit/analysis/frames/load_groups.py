@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -156,19 +156,22 @@ def _find_unpaired_series(by_workload: Mapping[str, Sequence[_Series]]) -> Itera
 
 def _list_series(titled: TitledList, *, is_only_title: bool) -> list[_Series]:
     loads = [load for run in titled.runs for load in compared_loads.list_loads(run)]
-    loads = _apply_title(loads, titled.title, is_only_title=is_only_title)
+    keys = [(load.workload, load.arm) for load in loads]
+    name = choose_column_naming(keys, titled.title, is_only_title=is_only_title)
+    loads = [replace(load, column=name(load.column), heading=name(load.heading)) for load in loads]
     return list(group_by(loads, lambda load: (load.workload, load.arm)).values())
 
 
-def _apply_title(loads: list[ComparedLoad], title: str, *, is_only_title: bool) -> list[ComparedLoad]:
-    """Name some loads by their title. Several arms keep their names, after the title if that adds anything."""
-    if not title:
-        return loads
-    if len({load.arm for load in loads}) == 1:
-        return [replace(load, column=title, heading=title) for load in loads]
-    if is_only_title or all(load.workload == title for load in loads):
-        return loads
-    return [replace(load, column=f"{title}: {load.column}", heading=f"{title}: {load.heading}") for load in loads]
+def choose_column_naming(loads: Sequence[tuple[str, str]], title: str, *, is_only_title: bool) -> Callable[[str], str]:
+    """Return the function that turns an arm's name into its column's, given a title's workloads and arms (`loads`).
+
+    A single arm is named by the title. Several arms keep their names, after the title if that adds anything.
+    """
+    if title and len({arm for _, arm in loads}) == 1:
+        return lambda _: title
+    if not title or is_only_title or all(workload == title for workload, _ in loads):
+        return lambda arm: arm
+    return lambda arm: f"{title}: {arm}"
 
 
 def _number_repeated_columns(series: Sequence[_Series], reserved: Sequence[str]) -> list[_Series]:

@@ -2,6 +2,7 @@
 
     side_by_side(runs, metrics)         metrics over time: a row for each metric, a column for each run
     by_users(runs)                      throughput, errors and latency against the number of users
+    cpu_shares(runs)                    who used the machine's cores, as a stacked bar for each workload and arm
 
 The other figures take DataFrames:
 
@@ -11,9 +12,10 @@ The other figures take DataFrames:
     ORIGINAL                            the panels of the reference report's charts, by title
 
 These return a FigureWithAltText, which a notebook displays as SVG; its `savefig("x.png")` works as usual.
-Only `side_by_side` and `by_users` use pyplot, and nothing here changes matplotlib's global settings.
+Only the figures of runs use pyplot, and nothing here changes matplotlib's global settings.
 """
 
+from labkit.analysis.plots.cpu_share_bars import cpu_shares
 from labkit.analysis.plots.over_time import side_by_side
 from labkit.analysis.plots.panel_grid import Panel, beside
 from labkit.analysis.plots.panels import (
@@ -79,6 +81,7 @@ __all__ = [
     "Panel",
     "beside",
     "by_users",
+    "cpu_shares",
     "differences",
     "headline",
     "side_by_side",

@@ -62,7 +62,11 @@ from labkit.results.run_selection import RunReference
 from labkit.results.store import Run
 
 _DEFAULT = ("throughput", "latency", "cpu", "memory", "disk", "load_average")
-_ERRORS_PER_MINUTE = replace(PLOT_METRICS["errors"], unit="per minute", columns=("errors_per_minute",))
+_COLUMN_METRICS = {
+    "errors_per_minute": replace(PLOT_METRICS["errors"], unit="per minute", columns=("errors_per_minute",)),
+    "load1": replace(PLOT_METRICS["load_average"], columns=("load1",), lines=PLOT_METRICS["load_average"].lines[:1]),
+}
+"""Single columns that can be plotted too. Unlike a metric's name, theirs may also name a query of `sample=`."""
 _MARKERS, _MARKERS_PER_ROW = "osD^v", 15
 _MARK_STYLES: dict[str, dict[str, Any]] = {
     "red": {"color": FAULT_COLOUR, "linestyle": "--", "zorder": 2.6},
@@ -93,7 +97,8 @@ def side_by_side(
             or arms gets a column for each.
         metrics: names such as node_load, errors, waits, network, lag and connections; docs/reports.md lists them all.
             By default throughput, latency, cpu, memory, disk and load_average, and errors if there are any.
-            The name of a query of `sample=` also works, as does errors_per_minute, which counts requests by send time.
+            The name of a query of `sample=` also works, as do errors_per_minute, which counts requests by send time,
+            and load1, the load average without the runnable tasks.
         ax: the Axes to draw into, for one metric of one run.
         axes: the Axes to draw into, one per metric and column, row by row, as `plt.subplots` returns them.
         workload: show only this workload.
@@ -125,7 +130,7 @@ def side_by_side(
     has_frame = mpl.rcParams["legend.frameon"]
     with style_context(grid[0, 0]):
         for name, row in zip(names, grid, strict=True):
-            metric = PLOT_METRICS.get(name, _ERRORS_PER_MINUTE)
+            metric = PLOT_METRICS.get(name) or _COLUMN_METRICS.get(name, PLOT_METRICS["errors"])
             if name not in PLOT_METRICS and any(name in query_samples.read_query_samples(c.run) for c in columns):
                 entries, options = _draw_sampled_query(name, columns, row), {"labelspacing": 0.2}
             elif metric.frame == "waits":
@@ -218,7 +223,7 @@ def _check_arguments(names: Sequence[str], columns: Sequence[_FigureColumn], axe
     known = dict.fromkeys(PLOT_METRICS)
     if not all(name in known for name in names):
         known |= {name: None for column in columns for name in query_samples.read_query_samples(column.run)}
-    for name in (name for name in names if name not in known and name != "errors_per_minute"):
+    for name in (name for name in names if name not in known and name not in _COLUMN_METRICS):
         suggestions = difflib.get_close_matches(str(name).lower(), known, n=1)
         hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"there are: {', '.join(known)}"
         problems.append(f"metrics: {name!r} is not a metric; {hint}")

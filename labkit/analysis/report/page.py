@@ -26,9 +26,10 @@ from labkit.results.schema.answer import Answer
 _HERE = Path(__file__).parent
 _CONCLUSION_HEADING = "What we learned"
 _OVER_TIME, _NOTES, _DATA = "All metrics over time", "Notes and warnings", "Raw data (CSV)"
-_WAITS, _PRIMARY = "Wait events", "The primary's resources"
+_WAITS, _PRIMARY, _LIMITS = "Wait events", "The primary's resources", "What limited throughput"
 _METHOD_HEADINGS = (INTRODUCTION_HEADING, "The run", "What you need", "Parameters", "Where this was measured", "Terms")
-_RESERVED_IDS = ("made", "replay", "primary", "over-time", "waits", "details", "method")  # not for notebook sections
+_RESERVED_IDS = ("made", "replay", "limits", "primary", "over-time", "waits", "details", "method")
+"""The ids that no section of a notebook may have."""
 
 
 @dataclass(frozen=True)
@@ -39,7 +40,7 @@ class ReportFrontMatter:
     shown expanded. `build_all_metrics_chart` builds a chart with a tab per metric, and is called only if the notebook
     shows no tabbed chart itself. `home` is the URL of an index page of reports. `waits` is the HTML of the section on
     wait events, which is expanded only if there is a chart `over_time`. `primary_table` is the HTML of the primary's
-    resource usage in each arm.
+    resource usage in each arm, and `limits` that of the section on what limited throughput.
     """
 
     answer: Answer | None = None
@@ -55,6 +56,7 @@ class ReportFrontMatter:
     thresholds: ThresholdReport | None = None
     waits: str = ""
     primary_table: str = ""
+    limits: str = ""
 
 
 def render_page(notebook: Document, front: ReportFrontMatter) -> str:
@@ -91,6 +93,8 @@ def render_page(notebook: Document, front: ReportFrontMatter) -> str:
 def _list_expanded_groups(front: ReportFrontMatter) -> list[tuple[str, str, list[Markup]]]:
     """Return the heading, id and content of each group that a reader sees without a click."""
     groups = []
+    if front.limits:
+        groups.append((_LIMITS, "limits", [Markup(front.limits)]))
     if front.primary_table:
         groups.append((_PRIMARY, "primary", [tag("div.scrolls", front.primary_table, tabindex=0)]))
     if front.over_time:

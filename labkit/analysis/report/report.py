@@ -14,6 +14,7 @@ from labkit.analysis.charts.over_time import build_overview_chart, has_request_t
 from labkit.analysis.charts.wait_events import render_wait_events
 from labkit.analysis.failover_playback import Replay, replay
 from labkit.analysis.report import csv_downloads, page
+from labkit.analysis.report.limits import render_limits
 from labkit.analysis.report.notebook_json import ExecutedNotebook as ExecutedNotebook
 from labkit.analysis.report.notebook_json import read_notebook
 from labkit.analysis.report.page import ReportFrontMatter
@@ -76,6 +77,7 @@ def write_run_report(
         replay=_load_replay(run),
         thresholds=judged,
         waits=_render_waits(run),
+        limits=render_limits(run) if has_requests else "",
         primary_table=render_primary_rows(run) if has_requests else "",
     )
     return export_notebook_as_html(executed, html, front)

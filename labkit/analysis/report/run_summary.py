@@ -8,8 +8,8 @@ import pandas as pd
 
 from labkit.analysis.charts import Chart
 from labkit.analysis.frames import disturbed_blocks, node_outages, search_hit_ratio, unaccounted
+from labkit.analysis.frames.saturation_rules import describe_saturated_container
 from labkit.analysis.summaries import audit_summary, caveats, paired_changes, plain_text
-from labkit.analysis.summaries.container_bottleneck import describe_container_bottleneck
 from labkit.analysis.summaries.missing_metrics import warn_about_missing_metrics
 from labkit.analysis.summaries.stale_replicas import warn_about_stale_replicas
 from labkit.results.checkers import completeness, server_settings
@@ -73,7 +73,7 @@ def had_cpu_interference(run: Run) -> bool | None:
 
 def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answer:
     """Return the run's summary (`answer`) with audits, outages, validity problems, warnings and settings added."""
-    if bottleneck := describe_container_bottleneck(run):
+    if bottleneck := describe_saturated_container(run):
         answer = answer.with_changes(adds=f"{bottleneck} {answer.adds}".strip())
     if down := node_outages.describe_down_nodes(run):
         # Put the outage into the summary's heading. Give details only for injected faults, because unplanned outages
@@ -85,6 +85,7 @@ def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answ
         "short": paired_changes.truncate_short_summary(answer.short),
         "problems": collect_validity_problems(run, findings),
         "doubts": [
+            *caveats.warn_about_suspension(run),
             *warn_about_stale_replicas(run),
             *caveats.warn_about_disabled_fsync(run),
             *caveats.add_cpu_warnings(run, answer.doubts),

@@ -15,9 +15,9 @@ from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, Chart
 from labkit.analysis.formatting import capitalize_first, format_arm_with_article
 from labkit.analysis.frames import node_outages
-from labkit.analysis.frames.host_cpu import pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm, list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.frames.saturation_rules import Saturation, find_saturations
 from labkit.analysis.report.tables import original_differences
 from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, UNKNOWN, bottleneck
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
@@ -120,34 +120,26 @@ def build_bottleneck_question(run: Run, arm: str, question: str, section: str = 
     """Build the summary's question and answer about an arm's bottleneck.
 
     The answer names a bottleneck as a fact only if changing a setting and measuring again confirmed it.
-    Otherwise a saturated CPU is mentioned as a possible cause.
+    Otherwise a saturated resource is named as the probable one.
     """
-    limits = find_bottlenecks(run, arm)
-    kinds = set(limits.values())
-    if len(kinds) > 1:
-        text = "; ".join(f"for {workload}: {BOTTLENECK_DESCRIPTIONS[kind]}" for workload, kind in limits.items())
-        text = capitalize_first(f"{text}.")
-    elif kinds - {UNKNOWN}:
-        text = f"The bottleneck was {BOTTLENECK_DESCRIPTIONS[kind := kinds.pop()]}. {_BOTTLENECK_EVIDENCE[kind]}"
-    elif cores := count_saturated_cores(run, arm):
-        text = f"Probably CPU: the machine's {format_quantity(cores, 'core was', 'cores were')} busy."
+    table = bottleneck(run)
+    proven = set(table.loc[table["arm"] == arm, "limit"])
+    limits = {workload: _name_limit(limit) for workload, limit in find_saturations(run, arm).items()}
+    if len(proven) == 1 and proven != {UNKNOWN}:
+        text = f"The bottleneck was {BOTTLENECK_DESCRIPTIONS[kind := proven.pop()]}. {_BOTTLENECK_EVIDENCE[kind]}"
+    elif len(names := set(limits.values())) > 1:
+        text = capitalize_first("; ".join(f"for {workload}: {name}" for workload, name in limits.items()) + ".")
+    elif names - {UNKNOWN}:
+        text = capitalize_first(f"{names.pop()}.")
     else:
         text = "This run does not identify the bottleneck."
     return FollowUp(question=question, answer=text, section=section)
 
 
-def find_bottlenecks(run: Run, arm: str) -> dict[str, str]:
-    """Return an arm's bottleneck for each workload, as a key of `BOTTLENECK_DESCRIPTIONS`."""
-    table = bottleneck(run)
-    return dict(table.loc[table["arm"] == arm, ["workload", "limit"]].itertuples(index=False, name=None))
-
-
-def count_saturated_cores(run: Run, arm: str) -> int:
-    """Return the number of cores of the servers' machine if a healthy arm kept all of them busy, and otherwise 0."""
-    blocks = [block for block in list_result_blocks(run) if block.arm == arm]
-    usage = pooled_cpu_usage(run, blocks)
-    is_healthy = not (node_outages.find_outages(run) or offered_load.has_too_many_errors(blocks))
-    return usage.cores if is_healthy and usage is not None and usage.servers and usage.is_saturated else 0
+def _name_limit(limit: Saturation) -> str:
+    if not limit.resource:
+        return UNKNOWN
+    return limit.resource if limit.is_proven else f"probably {limit.resource}"
 
 
 def describe_reference_report_gain(run: Run) -> str:

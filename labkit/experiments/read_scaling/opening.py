@@ -1,21 +1,23 @@
 """The opening of the main report: what the replicas took over, whether throughput rose, and why.
 
-The opening has at most 70 words and 8 figures. Confidence intervals are left to the table below it.
+The opening has at most 70 words and 8 figures, and one more sentence if the workloads have different limits.
+Confidence intervals are left to the table below it.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import get_args
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
-from labkit._internal.number_formatting import format_quantity, format_relative_change
+from labkit._internal.number_formatting import format_quantity, format_relative_change, join_with_and
 from labkit.analysis.frames import compared_loads, search_hit_ratio
 from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.frames.saturation_rules import OTHER_PROGRAMS, Saturation, find_saturations
 from labkit.analysis.statistics import compare
-from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, UNKNOWN
-from labkit.analysis.summaries import paired_changes, read_load_summary
+from labkit.analysis.summaries import paired_changes
 from labkit.results.schema import InterleavedResult
 from labkit.results.schema.answer import Answer, ChangeVerdict, FollowUp, KeyFigure
 from labkit.results.store import Run
@@ -30,11 +32,14 @@ def rewrite_summary(run: Run, summary: Answer, throughput: Sequence[KeyFigure]) 
     1. The drop in the primary's CPU use. It comes first because it is the most certain result.
     2. The change in throughput, and its cause. If every workload rose, that matters most and is moved to the front.
     3. The change in throughput with a CPU quota per node.
+
+    If labkit's load generator limited a workload, a sentence on that precedes them all.
     """
-    results = [describe_primary_cpu(run), " ".join(describe_throughput(run, throughput))]
+    limits = find_limits(run)
+    results = [describe_primary_cpu(run), " ".join(describe_throughput(run, throughput, limits))]
     if all(row.verdict == "higher" for row in throughput):
         results.reverse()
-    says, *adds = filter(None, results)
+    says, *adds = filter(None, [describe_generator_limit(limits), *results])
     if (quota_row := _build_cpu_quota_row(run)) is None:
         return summary.model_copy(update={"says": says, "adds": " ".join(adds)})
     rows = (*throughput, quota_row, *summary.rows[len(throughput) :])
@@ -85,16 +90,19 @@ def describe_primary_cpu(run: Run, baseline: str = PRIMARY_ONLY, candidate: str 
     return f"With reads on the replicas, the primary's CPU went {span}."
 
 
-def describe_throughput(run: Run, rows: Sequence[KeyFigure], baseline: str = PRIMARY_ONLY) -> list[str]:
-    """Return one or two sentences on whether throughput rose and why, with the change of each workload."""
+def describe_throughput(run: Run, rows: Sequence[KeyFigure], limits: Mapping[str, Saturation]) -> list[str]:
+    """Return one or two sentences on whether throughput rose, with each workload's change and limit."""
     if all(row.low is None for row in rows):
         return ["Whether the replicas raised throughput is unknown.", paired_changes.assess_gain(rows).detail]
-    verdicts, cause = {row.verdict for row in rows}, _explain_no_gain(run, baseline)
+    verdicts, cause = {row.verdict for row in rows}, _name_shared_limit(limits)
+    limit_sentence = "" if cause else _describe_each_limit(limits)
     if "higher" in verdicts:
         result = "The replicas raised throughput" if len(verdicts) == 1 else "The replicas raised throughput in part"
         cause = "probably because each server has its own CPU quota" if get_main_comparison_cpu_limit(run) else ""
+        limit_sentence = "" if cause else _describe_each_limit(limits)
     elif any(map(paired_changes.is_too_uncertain, rows)):
-        result, cause = "Whether the replicas raised throughput is unclear", "because the measurements varied too much"
+        result, cause = "The replicas' effect is unclear", "because the measurements varied too much"
+        limit_sentence = _describe_each_limit(limits) if any(limit.resource for limit in limits.values()) else ""
     elif "slightly higher" in verdicts and verdicts & {"lower", "slightly lower"}:
         result = "The effect on throughput was mixed"
     elif "slightly higher" in verdicts:
@@ -104,9 +112,8 @@ def describe_throughput(run: Run, rows: Sequence[KeyFigure], baseline: str = PRI
     else:
         result = "The replicas did not raise throughput"
     details = _describe_changes_by_verdict(rows)
-    if cause:
-        return [f"{result}, {cause}: throughput {details}."]
-    return [f"{result}: it {details}.", "This run does not show why."]
+    sentence = f"{result}, {cause}: throughput {details}." if cause else f"{result}: it {details}."
+    return [sentence, limit_sentence] if limit_sentence else [sentence]
 
 
 def _describe_changes_by_verdict(rows: Sequence[KeyFigure]) -> str:
@@ -119,15 +126,55 @@ def _describe_changes_by_verdict(rows: Sequence[KeyFigure]) -> str:
     return " and ".join(parts)
 
 
-def _explain_no_gain(run: Run, baseline: str) -> str:
-    """Return a clause that names the bottleneck of the primary alone; empty if the run does not identify one."""
-    kinds = set(read_load_summary.find_bottlenecks(run, baseline).values()) - {UNKNOWN}
-    if kinds - {"host"}:
-        limit = BOTTLENECK_DESCRIPTIONS[kinds.pop()] if len(kinds) == 1 else "different for each workload"
-        return f"and the bottleneck was {limit}"
-    if cores := read_load_summary.count_saturated_cores(run, baseline):
-        return f"{'because' if kinds else 'probably because'} all servers share {format_quantity(cores, 'busy core')}"
-    return "because all servers share the machine's CPU" if kinds else ""
+def find_limits(run: Run, baseline: str = PRIMARY_ONLY, candidate: str = REPLICAS) -> dict[str, Saturation]:
+    """Return each workload's limit on the primary alone, or the load generator if that limited the replicas."""
+    on_replicas = find_saturations(run, candidate)
+    return find_saturations(run, baseline) | {
+        workload: limit for workload, limit in on_replicas.items() if limit.kind == "generator"
+    }
+
+
+def describe_generator_limit(limits: Mapping[str, Saturation]) -> str:
+    """Say which workloads labkit itself limited; empty if there are none. A finding begins with this sentence."""
+    limited = {workload: limit for workload, limit in limits.items() if limit.kind == "generator"}
+    if not limited:
+        return ""
+    verb = "limited" if all(limit.is_proven for limit in limited.values()) else "probably limited"
+    return f"The load generator, not PostgreSQL, {verb} {join_with_and(limited)}."
+
+
+def _name_shared_limit(limits: Mapping[str, Saturation]) -> str:
+    """Return a clause with the limit that all workloads share, if that explains a lack of gain; otherwise ""."""
+    if len({limit.resource for limit in limits.values()}) != 1:
+        return ""
+    first = next(iter(limits.values()))
+    if not first.resource or first.kind == "generator":
+        return ""
+    is_proven = all(limit.is_proven for limit in limits.values())
+    if first.kind == "machine" and first.cores:
+        sharing = "the servers and other programs" if first.node == OTHER_PROGRAMS else "all servers"
+        cores = format_quantity(first.cores, "busy core")
+        return f"{'because' if is_proven else 'probably because'} {sharing} share {cores}"
+    return f"and the bottleneck was {'' if is_proven else 'probably '}{first.resource}"
+
+
+def _describe_each_limit(limits: Mapping[str, Saturation]) -> str:
+    """Name each workload's limit in one sentence, apart from those of `describe_generator_limit`."""
+    remaining = {workload: limit for workload, limit in limits.items() if limit.kind != "generator"}
+    if not remaining:
+        return ""
+    by_resource = group_by(remaining, lambda workload: remaining[workload].resource)
+    unknown = by_resource.pop("", [])
+    if not by_resource:
+        subject = f"what limited {join_with_and(unknown)}" if len(unknown) < len(limits) else "why"
+        return f"This run does not show {subject}."
+    clauses = [
+        resource if len(workloads) == len(limits) else f"{resource} for {join_with_and(workloads)}"
+        for resource, workloads in by_resource.items()
+    ]
+    is_proven = all(limit.is_proven for limit in remaining.values() if limit.resource)
+    rest = f"; that of {join_with_and(unknown)} is unknown" if unknown else ""
+    return f"The limit was {'' if is_proven else 'probably '}{', and '.join(clauses)}{rest}."
 
 
 def _format_change(row: KeyFigure, *, is_named: bool) -> str:

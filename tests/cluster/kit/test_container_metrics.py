@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 import labkit
-from labkit.analysis.summaries.container_bottleneck import describe_container_bottleneck
+from labkit.analysis.frames.saturation_rules import describe_saturated_container
 from labkit.clusters.waiting import wait_until
 from labkit.results.schema.events import ProbeFailed, ProbeRecovered
 from labkit.results.store import Run
@@ -42,8 +42,8 @@ def test_backend_at_its_cpu_limit_is_measured_and_named(project: Project) -> Non
     backend = rows.get_group("backend")
     assert backend["cpu_percent"].mean() == pytest.approx(5, rel=0.25)  # The kernel's quota is the independent reading.
     assert (backend[["memory_bytes", "received_bytes_per_s", "sent_bytes_per_s"]].mean() > 0).all()
-    assert "backend" in describe_container_bottleneck(run)
-    assert describe_container_bottleneck(run) in run.answer.heading
+    assert "backend" in describe_saturated_container(run)
+    assert describe_saturated_container(run) in run.answer.heading
     cpu, memory = ({line.get_label(): line.get_color() for line in ax.lines} for ax in run.plot(["cpu", "memory"]).axes)
     assert cpu == memory
     assert {"db-master", "db-slave1", "backend"} <= cpu.keys()
@@ -72,4 +72,4 @@ def test_recreated_container_keeps_its_line(project: Project) -> None:
     assert samples["t_ns"].min() < recreated_ns < samples["t_ns"].max()
     assert recording.run.record.containers.count("postgres-exporter") == 1
     assert recording.run.passed, recording.run.problem
-    assert not describe_container_bottleneck(recording.run)
+    assert not describe_saturated_container(recording.run)

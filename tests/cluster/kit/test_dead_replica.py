@@ -118,7 +118,7 @@ def test_run_fails_when_a_replica_dies_even_if_requests_avoid_that_replica(
     assert run.answer.problems[0].startswith(str(outage))
     assert run.answer.says.startswith("pg3")
     assert any(reason.startswith("pg3") for reason in bottleneck(run).query("limit == 'unknown'")["reason"])
-    assert "Probably CPU" not in run.answer.model_dump_json()
+    assert "Probably the machine" not in run.answer.model_dump_json()
 
 
 @pytest.mark.usefixtures("steady")

@@ -10,8 +10,8 @@ import pytest
 import labkit
 from labkit.analysis.charts.over_time import _break_at_gaps
 from labkit.analysis.frames.containers import number_lines
+from labkit.analysis.frames.saturation_rules import describe_saturated_container
 from labkit.analysis.plots.style import node_style
-from labkit.analysis.summaries.container_bottleneck import describe_container_bottleneck
 from labkit.results.schema import RECORDING, Host, ImportedBlock, ServerRoleAndSettings
 from labkit.results.store import Run, RunStore
 
@@ -60,11 +60,11 @@ def _make_run(
 def test_backend_is_named_only_if_it_alone_is_saturated(
     tmp_path: Path, cpu_percent: dict[str, float], limits: dict[str, float], is_named: bool
 ) -> None:
-    assert ("backend" in describe_container_bottleneck(_make_run(tmp_path, cpu_percent, limits))) == is_named
+    assert ("backend" in describe_saturated_container(_make_run(tmp_path, cpu_percent, limits))) == is_named
 
 
 def test_busy_container_without_traffic_is_no_bottleneck(tmp_path: Path) -> None:
-    assert not describe_container_bottleneck(_make_run(tmp_path, {"db": 10, "backup": 100}, bytes_per_s=0))
+    assert not describe_saturated_container(_make_run(tmp_path, {"db": 10, "backup": 100}, bytes_per_s=0))
 
 
 def test_each_line_has_its_own_colour_in_all_runs(tmp_path: Path) -> None:

@@ -75,7 +75,7 @@ def test_opening_gives_each_rows_verdict_and_says_whether_throughput_rose_and_wh
         assert ("1.4 times as many" if with_quota == "higher" else RESULTS[with_quota][2]) in quota
 
         if "higher" in verdicts:
-            result, cause = "The replicas raised throughput", "does not show why"
+            result, cause = "The replicas raised throughput", "The limit was probably the machine's 2 cores"
             assert ("in part" in shared) == (verdicts[0] != verdicts[1])
         elif "inconclusive" in verdicts:
             result, cause = "is unclear", "varied too much"

@@ -1,0 +1,75 @@
+"""Stacked bars of who used the machine's cores during each load."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping, Sequence
+
+from labkit._internal.number_formatting import format_percent, format_quantity, format_two_significant_digits
+from labkit.analysis.charts.bars import Bar, BarChart, Segment
+from labkit.analysis.charts.markup import Tone
+from labkit.analysis.formatting import arm_label
+from labkit.analysis.frames import containers
+from labkit.analysis.frames.compared_loads import TitledRuns
+from labkit.analysis.frames.load_usage import DOCKER_PROXY, LoadUsage, list_titled_usages
+from labkit.analysis.frames.row_helpers import group_by
+
+_GENERATOR, _PROXY, _SERVICE = "load generator", "Docker's proxy", "HTTP service"
+_REST, _IDLE = "everything else", "idle"
+_FIXED_TONES: dict[str, Tone] = {_GENERATOR: "purple", _PROXY: "sky", _SERVICE: "yellow", _REST: "grey", _IDLE: "pale"}
+_SERVER_TONES: tuple[Tone, ...] = ("blue", "red", "green", "yellow")
+
+
+def build_cpu_shares_chart(runs: TitledRuns) -> BarChart:
+    """Chart a bar for each workload and arm, as long as the servers' machine has cores. Raises BadInput."""
+    named = list_titled_usages(runs)
+    loads = [load for _, load in named]
+    hidden = {DOCKER_PROXY, *containers.list_idle_containers([load.run for load in loads])}
+    nodes = sorted({node for load in loads for node in load.nodes}, key=str.lower)
+    others = sorted({name for load in loads for name in load.server_cores} - {*nodes, *hidden})
+    tones = dict(zip([*nodes, *others], itertools.cycle(_SERVER_TONES)))
+    bars = [_build_bar(label_load(name, load), load, tones) for name, load in named]
+    cores = sorted({load.cpu.cores for load in loads if load.cpu})
+    hint = "" if all(load.is_generator_on_machine for load in loads) else "the load generator ran outside it"
+    machine = "Docker's virtual machine" if hint else "the machine"
+    size = format_quantity(cores[0], "core") if len(cores) == 1 else "cores"
+    return BarChart(f"Who used the {size} of {machine}", bars, hint, most=max(cores, default=1))
+
+
+def label_load(name: str, load: LoadUsage) -> str:
+    """Label a load by its workload, and by its arm or title `name`."""
+    name = name.removesuffix(load.arm) + arm_label(load.arm) if name.endswith(load.arm) else name
+    return name if name.startswith(load.workload) else f"{load.workload}, {name}"
+
+
+def _build_bar(label: str, load: LoadUsage, tones: Mapping[str, Tone]) -> Bar:
+    if quota := _describe_quotas(load):
+        label += f" ({quota})"
+    if (cpu := load.cpu) is None:
+        return Bar(label, None, "not measured")
+    used = {name: load.server_cores[name] for name in tones if name in load.server_cores}
+    if load.is_generator_on_machine:
+        proxy = load.server_cores.get(DOCKER_PROXY, 0.0)
+        used |= {_SERVICE: cpu.service or 0.0, _GENERATOR: cpu.generator, _PROXY: proxy}
+    busy = cpu.cores - cpu.idle
+    # The machine counts its CPU time in ticks, so the processes' exact times can add up to slightly more.
+    scale = min(1.0, busy / sum(used.values())) if any(used.values()) else 1.0
+    used = {name: cores * scale for name, cores in used.items() if cores or name in tones}
+    used |= {_REST: max(busy - sum(used.values()), 0.0), _IDLE: cpu.idle}
+    parts = [
+        Segment(name, cores, f"{format_two_significant_digits(cores)} cores", tones.get(name) or _FIXED_TONES[name])
+        for name, cores in used.items()
+    ]
+    return Bar(label, float(cpu.cores), f"{format_percent(busy / cpu.cores)} busy", parts=parts)
+
+
+def _describe_quotas(load: LoadUsage) -> str:
+    """Name the CPU quotas of the shown servers, unless the name of the workload already does."""
+    if any(block.node_cpus or not block.has_results for block in load.blocks):
+        return ""
+    quotas = group_by(load.quotas, load.quotas.__getitem__)
+    return "; ".join(f"quota of {cpus:g} CPU for {_name_servers(names, load)}" for cpus, names in quotas.items())
+
+
+def _name_servers(names: Sequence[str], load: LoadUsage) -> str:
+    return "each node" if len(names) > 1 and set(names) == set(load.nodes) else ", ".join(names)

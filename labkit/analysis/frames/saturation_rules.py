@@ -1,0 +1,288 @@
+"""The resource that limited a load: an ordered list of rules, of which the first that applies names it.
+
+Utilization suggests a cause, and does not prove it. So a conclusion says "probably", unless the short experiments of
+statistics/bottleneck.py have decided. "unknown" is better than a wrong cause.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Literal
+
+import pandas as pd
+
+from labkit._internal.number_formatting import (
+    format_percent,
+    format_quantity,
+    format_two_significant_digits,
+    join_with_and,
+)
+from labkit.analysis.frames import node_outages, request_stats, wait_events
+from labkit.analysis.frames.compared_loads import TitledRuns
+from labkit.analysis.frames.load_usage import DOCKER_PROXY, LoadUsage, list_load_usages, list_titled_usages
+from labkit.analysis.frames.measured_blocks import has_only_samples, list_bottleneck_test_blocks
+from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
+from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
+from labkit.results.checkers import offered_load
+from labkit.results.checkers.host_cpu import GENERATOR, LAB
+from labkit.results.store import Run
+
+Kind = Literal["offered load", "quota", "generator", "one core", "machine", "connections", "unknown"]
+OTHER_PROGRAMS = "others"
+
+_NEARLY_ALL = 0.9
+_NEAR_LIMIT_PERCENT, _MIN_THROTTLED_PERCENT = 70.0, 25.0
+_ONE_TASK = 0.9, 1.5
+"""The load of a process that never sleeps. Its helper threads add a little."""
+_ONE_CORE_PERCENT = 75.0, 110.0
+"""The CPU use of such a process, which also waits for a core on a busy machine."""
+_MIN_TRAFFIC_BYTES_PER_S = 1000.0  # A busy container with less traffic, such as a batch job, serves no requests.
+_MIN_SAMPLES = 2
+_CONSUMER_NAMES = {
+    GENERATOR: "the load generator",
+    LAB: "labkit's sampler",
+    OTHER_PROGRAMS: "other programs",
+    DOCKER_PROXY: "Docker's proxy",
+}
+_PROVEN_KINDS: dict[str, Kind] = {
+    "offered": "offered load",
+    "pool": "connections",
+    "client": "generator",
+    "servers": "quota",
+    "host": "machine",
+    "users": "unknown",
+}
+"""The kind for each verdict of `bottleneck`. Contention between users has no kind of its own."""
+
+
+@dataclass(frozen=True)
+class Saturation:
+    """The limit of one load.
+
+    Attributes:
+        resource: the limit as a phrase, such as "the machine's 2 cores"; empty if it is unknown.
+        evidence: a clause with the figure that shows the limit, or the reason why it is unknown.
+        is_proven: whether an experiment or the load's own definition shows the limit, rather than utilization.
+        cores: the machine's cores, for the kind "machine".
+    """
+
+    kind: Kind
+    resource: str
+    evidence: str
+    node: str = ""
+    is_proven: bool = False
+    cores: int = 0
+
+    @property
+    def text(self) -> str:
+        if not self.resource:
+            return f"The limit is unknown: {self.evidence}."
+        return f"The limit was {'' if self.is_proven else 'probably '}{self.resource}: {self.evidence}."
+
+
+def saturation(runs: TitledRuns) -> pd.DataFrame:
+    """Return the resource that limited each workload and arm, from the stored measurements and without extra load.
+
+        labkit.frames.saturation({"primary only": before, "replicas": after})
+
+    `runs` is as in `plots.side_by_side`. A sweep is judged at its highest load. The columns are all str:
+
+    - workload.
+    - arm: the arm or title, as the columns of `frames.side_by_side` name it.
+    - kind: "offered load", "quota", "generator", "one core", "machine", "connections" or "unknown". docs/reports.md
+      gives the rule for each.
+    - node: the node or container that was saturated, or "". For "machine" it is the largest consumer, which can also be
+      "generator", "docker-proxy", "lab" (labkit itself) or "others" (other programs).
+    - text: one sentence with the figure that shows the limit.
+
+    Raises BadInput if a run has no load.
+    """
+    rows = [
+        (load.workload, name, (found := find_saturation(load)).kind, found.node, found.text)
+        for name, load in list_titled_usages(runs)
+    ]
+    return pd.DataFrame(rows, columns=["workload", "arm", "kind", "node", "text"])
+
+
+def find_saturations(run: Run, arm: str) -> dict[str, Saturation]:
+    """Return an arm's limit for each workload of the run's results, without those of separate turns."""
+    loads = [load for load in list_load_usages(run) if load.arm == arm]
+    return {load.workload: find_saturation(load) for load in loads if all(block.has_results for block in load.blocks)}
+
+
+def describe_saturated_container(run: Run) -> str:
+    """Return the sentence of `saturation` if a container, such as the backend, limited a load and no node did."""
+    limits = map(find_saturation, list_load_usages(run)) if run.record.containers else ()
+    return next((limit.text for limit in limits if limit.node in run.record.containers), "")
+
+
+def find_saturation(load: LoadUsage) -> Saturation:
+    """Apply the rules to one load."""
+    if not load.blocks:
+        return _unknown(f"the trials of {load.run.experiment} are not a steady load")
+    if down := node_outages.describe_down_nodes(load.run, [node for block in load.blocks for node in block.nodes]):
+        return _unknown(down)
+    found = next(filter(None, (rule(load) for rule in _RULES)), None) or _unknown(_explain_unknown(load))
+    # Failed requests cost the servers nothing and keep the generator busy. A saturated backend often causes them.
+    is_cause_of_errors = found.kind == "quota" or found.node in load.run.record.containers
+    if offered_load.has_too_many_errors(load.blocks) and not is_cause_of_errors:
+        return _unknown("too many requests failed")
+    return _prefer_experiment(load, found)
+
+
+def _unknown(reason: str) -> Saturation:
+    return Saturation("unknown", "", reason)
+
+
+def _prefer_experiment(load: LoadUsage, found: Saturation) -> Saturation:
+    """Return the verdict of the experiments that changed one setting, if they have decided, and otherwise `found`."""
+    from labkit.analysis.statistics import bottleneck, compare  # imported late, because both import this package
+
+    if not list_bottleneck_test_blocks(load.run) and not compare.comparisons(load.run):
+        return found
+    for row in iter_rows(filter_rows(bottleneck.bottleneck(load.run), workload=load.workload, arm=load.arm)):
+        if kind := _PROVEN_KINDS.get(row.limit):
+            if kind == found.kind != "unknown":
+                return replace(found, evidence=row.reason, is_proven=True)
+            return Saturation(kind, bottleneck.BOTTLENECK_DESCRIPTIONS[row.limit], row.reason, is_proven=True)
+    return found
+
+
+# --- the rules ----------------------------------------------------------------------------------------------------
+
+
+def _served_offered_load(load: LoadUsage) -> Saturation | None:
+    reason = offered_load.explain_why_limited_by_offered_load(load.blocks)
+    return Saturation("offered load", "the offered load", reason, is_proven=True) if reason else None
+
+
+def _used_cpu_quota(load: LoadUsage) -> Saturation | None:
+    candidates = pd.concat([load.means[load.means.index.isin(load.nodes)], _select_serving_containers(load)])
+    limited = candidates[candidates.index.isin(load.quotas)]
+    # A server with bursts of work is throttled before its mean CPU use reaches the limit.
+    used, is_throttled = limited["cpu_percent_of_limit"], limited["throttled_percent"] >= _MIN_THROTTLED_PERCENT
+    at_limit = used[(used >= 100 * _NEARLY_ALL) | (is_throttled & (used > _NEAR_LIMIT_PERCENT))]
+    if at_limit.empty:
+        return None
+    names = [str(name) for name in at_limit.index]
+    shares = (f"{name} used {at_limit[name]:.0f} % of its {load.quotas[name]:g} CPU" for name in names)
+    return Saturation("quota", f"the CPU quota of {join_with_and(names)}", join_with_and(shares), names[0])
+
+
+def _kept_generator_busy(load: LoadUsage) -> Saturation | None:
+    if load.cpu is None or load.cpu.is_saturated or any(block.reported for block in load.blocks):  # k6 has threads
+        return None
+    busy = 1 - load.average(lambda block: block.generator_idle_fraction)
+    evidence = f"it was running or waiting for a core {format_percent(busy)} of the time"
+    if math.isnan(busy):  # older runs recorded only the CPU use
+        percent = load.average(lambda block: block.generator_cpu_percent)
+        busy, evidence = float(percent > MAX_GENERATOR_CPU_PERCENT), f"it used {percent:.0f} % of its core"
+    if busy < _NEARLY_ALL:
+        return None
+    return Saturation("generator", "labkit's load generator", f"{evidence}, while {_describe_idle_cores(load)}")
+
+
+def _filled_one_core(load: LoadUsage) -> Saturation | None:
+    node_percent = load.means.loc[load.means.index.isin(load.nodes), "cpu_percent"].sum()
+    for name, row in _select_serving_containers(load).iterrows():
+        percent, tasks = row["cpu_percent"], row["node_load"]
+        if not _ONE_CORE_PERCENT[0] <= percent <= _ONE_CORE_PERCENT[1]:
+            continue
+        evidence = f"{name} used {percent:.0f} % of a core"
+        if _ONE_TASK[0] <= tasks <= _ONE_TASK[1]:
+            evidence += f", with {tasks:.1f} tasks runnable on average, as a single thread that never rests does"
+        elif math.isnan(tasks) and percent >= max(100 * _NEARLY_ALL, 1.5 * node_percent):
+            evidence += ", all that one thread can use"  # without the load, only a container that dominates counts
+        else:
+            continue
+        return Saturation("one core", f"a single thread of {name}", evidence, str(name))
+    return None
+
+
+def _filled_machine(load: LoadUsage) -> Saturation | None:
+    if (cpu := load.cpu) is None or not cpu.is_saturated or not _has_servers_cpu(load):
+        return None
+    used = load.server_cores | {OTHER_PROGRAMS: cpu.external_cores}
+    if load.is_generator_on_machine:
+        used |= {GENERATOR: cpu.generator, LAB: cpu.lab or 0.0}
+    largest = max(used, key=used.__getitem__)
+    share = f"{_CONSUMER_NAMES.get(largest, largest)} used the most, {format_two_significant_digits(used[largest])}"
+    evidence = f"{format_percent(1 - cpu.idle / cpu.cores)} of the CPU was busy, and {share} cores"
+    resource = f"the machine's {format_quantity(cpu.cores, 'core')}"
+    if largest == OTHER_PROGRAMS:
+        resource += ", shared with other programs"
+    return Saturation("machine", resource, evidence, largest, cores=cpu.cores)
+
+
+def _kept_connections_busy(load: LoadUsage) -> Saturation | None:
+    is_direct = not request_stats.is_api_load(load.run) and not any(block.pools for block in load.blocks)
+    if not is_direct or load.cpu is None or load.cpu.is_saturated or not _has_servers_cpu(load):
+        return None
+    busy = load.average(lambda block: block.pool_busy_fraction)
+    if not busy >= _NEARLY_ALL or _list_doubtful_quotas(load):  # a throttled server keeps its connections busy too
+        return None
+    connections, users = sum(load.blocks[0].connections.values()), load.blocks[0].vus
+    pool = format_quantity(connections, "connection")
+    evidence = f"{pool} had a request in flight {format_percent(busy)} of the time"
+    evidence += f", while {_describe_idle_cores(load)}{_describe_main_wait(load)}"
+    has_no_queue = users is not None and users <= connections
+    return Saturation("connections", f"the number of {'users and ' if has_no_queue else ''}connections", evidence)
+
+
+_RULES: tuple[Callable[[LoadUsage], Saturation | None], ...] = (
+    _served_offered_load,
+    _used_cpu_quota,
+    _kept_generator_busy,
+    _filled_one_core,
+    _filled_machine,
+    _kept_connections_busy,
+)
+
+
+def _explain_unknown(load: LoadUsage) -> str:
+    if load.cpu is None:
+        return "the machine's CPU use was not measured"
+    if not _has_servers_cpu(load):
+        return "the servers' CPU use was not measured"
+    if doubtful := _list_doubtful_quotas(load):
+        return f"the samples do not show whether {join_with_and(doubtful)} reached the CPU quota"
+    if has_only_samples(load.run):
+        return f"{_describe_idle_cores(load)}, and the requests were not recorded"
+    return f"nothing that was measured was saturated, and {_describe_idle_cores(load)}"
+
+
+def _list_doubtful_quotas(load: LoadUsage) -> list[str]:
+    """List the serving nodes that came near their CPU quota, or whose use of it was not sampled."""
+    used = load.means["cpu_percent_of_limit"]
+    limited = [node for node in load.blocks[0].nodes if node in load.quotas]
+    return [node for node in limited if not used.get(node, math.nan) <= _NEAR_LIMIT_PERCENT]
+
+
+def _has_servers_cpu(load: LoadUsage) -> bool:
+    """Return whether the measured cores are the servers' too. Attached servers may be on another machine."""
+    return any(node in load.server_cores for node in load.nodes)
+
+
+def _select_serving_containers(load: LoadUsage) -> pd.DataFrame:
+    """Return the means of the containers, other than nodes, that may have served requests, the busiest first."""
+    samples = filter_rows(load.samples, metric="cpu_percent")["node"].value_counts()
+    means = load.means[~load.means.index.isin(load.nodes) & (samples[load.means.index] >= _MIN_SAMPLES)]
+    # The traffic is NaN for a container on the host's network, which therefore stays a candidate.
+    is_offline = means["received_bytes_per_s"] + means["sent_bytes_per_s"] < _MIN_TRAFFIC_BYTES_PER_S
+    return means[~is_offline].sort_values("cpu_percent", ascending=False)
+
+
+def _describe_idle_cores(load: LoadUsage) -> str:
+    assert load.cpu is not None
+    return f"{format_two_significant_digits(load.cpu.idle)} of {format_quantity(load.cpu.cores, 'core')} were idle"
+
+
+def _describe_main_wait(load: LoadUsage) -> str:
+    profile = wait_events.build_wait_profiles(load.run).get((load.workload, load.arm))
+    if profile is None or profile.is_too_sparse:
+        return ""
+    shares = profile.averages / profile.averages.sum()
+    where = "on CPU" if shares.idxmax() == wait_events.CPU else f"in the wait event {shares.idxmax()}"
+    return f"; active sessions spent {format_percent(shares.max())} of their time {where}"
