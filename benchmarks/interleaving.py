@@ -1,9 +1,10 @@
 """`python -m benchmarks.interleaving`: validate interleaved turns and the CPU quota of embedded servers.
 
-repeat    the comparison of `make report`, many times on one cluster: how often it reports a rise or a fall
-control   A/A test of the primary: how many confidence intervals contain zero
-warm      throughput and latency in turns against those under continuous load
-quota     the throughput gain from two replicas with a CPU quota per node, on embedded servers and in Docker
+repeat      the comparison of `make report`, many times on one cluster: how often it reports a rise or a fall
+control     A/A test of the primary: how many confidence intervals contain zero
+generators  A/A tests with 2 and 4 load generators in turns: how many report a change in throughput
+warm        throughput and latency in turns against those under continuous load
+quota       the throughput gain from two replicas with a CPU quota per node, on embedded servers and in Docker
 """
 
 from __future__ import annotations
@@ -27,14 +28,15 @@ from labkit.results.schema.answer import KeyFigure
 
 _CLUSTER = "bench-interleaving"
 _TARGETS = {"primary only": "primary", "replicas": "replicas"}
+_EQUAL_TARGETS = {"A": "primary", "A again": "primary"}
 _REPORT = labkit.ReadScaling.load(paths.project_folder() / "configs/experiments/report.yaml")
 
 
 @contextlib.contextmanager
-def seeded_cluster(provider: ProviderName = "embedded") -> Iterator[labkit.Cluster]:
+def seeded_cluster(provider: ProviderName = "embedded", users: int = _REPORT.users) -> Iterator[labkit.Cluster]:
     cluster = labkit.up(_CLUSTER, replicas=2, provider=provider)
     try:
-        labkit.seed(cluster, users=_REPORT.users)
+        labkit.seed(cluster, users=users)
         yield cluster
     finally:
         labkit.down(_CLUSTER, provider=provider, purge=True)
@@ -48,14 +50,17 @@ def _run_load_test(cluster: labkit.Cluster, targets: Mapping[str, str], **option
     return run
 
 
-def _compare_repeatedly(targets: Mapping[str, str], times: int) -> list[KeyFigure]:
+def _compare_repeatedly(
+    cluster: labkit.Cluster, targets: Mapping[str, str], times: int, **options: Any
+) -> list[KeyFigure]:
     rows = []
-    with seeded_cluster() as cluster:
-        for _ in range(times):
-            rows.append(row := _run_load_test(cluster, targets).answer.rows[0])
-            change = f"{format_relative_change(row.change)} ({format_row_interval(row)})"
-            verb = paired_changes.choose_verb_for_change(row)
-            print(f"{row.before:,.0f} → {row.value:,.0f} requests/s, {change}: {verb}", flush=True)
+    for _ in range(times):
+        rows.append(row := _run_load_test(cluster, targets, **options).answer.rows[0])
+        if not row.interleaved:
+            raise click.ClickException("the arms were not measured in turns")
+        change = f"{format_relative_change(row.change)} ({format_row_interval(row)})"
+        verb = paired_changes.choose_verb_for_change(row)
+        print(f"{row.before:,.0f} → {row.value:,.0f} requests/s, {change}: {verb}", flush=True)
     half_width = statistics.median(50 * ((row.high or 0) - (row.low or 0)) for row in rows)
     print(f"median half-width of the CI: {half_width:.1f} %")
     return rows
@@ -70,7 +75,8 @@ def main() -> None:
 @click.option("--times", default=10, show_default=True)
 def repeat_comparison(times: int) -> None:
     """Compare the replicas with the primary on shared cores."""
-    rows = _compare_repeatedly(_TARGETS, times)
+    with seeded_cluster() as cluster:
+        rows = _compare_repeatedly(cluster, _TARGETS, times)
     print(f"{sum(row.substantial_direction != 'nothing' for row in rows)} of {times} are called a rise or a fall")
 
 
@@ -78,8 +84,22 @@ def repeat_comparison(times: int) -> None:
 @click.option("--times", default=20, show_default=True)
 def run_aa_test(times: int) -> None:
     """Compare the primary with itself."""
-    rows = _compare_repeatedly({"A": "primary", "A again": "primary"}, times)
+    with seeded_cluster() as cluster:
+        rows = _compare_repeatedly(cluster, _EQUAL_TARGETS, times)
     print(f"{sum(row.significant_direction == 'nothing' for row in rows)} of {times} intervals contain zero change")
+
+
+@main.command("generators")
+@click.option("--times", default=10, show_default=True, help="comparisons for each number of generators")
+@click.option("--seconds", default=2.0, show_default=True, help="measured seconds per arm")
+def run_aa_test_with_several_generators(times: int, seconds: float) -> None:
+    """Compare the primary with itself, with 2 and with 4 load generators."""
+    rows = []
+    with seeded_cluster(users=10_000) as cluster:  # with few rows, the generators start quickly
+        for processes in (2, 4):
+            print(f"{processes} generators:")
+            rows += _compare_repeatedly(cluster, _EQUAL_TARGETS, times, processes=processes, duration_s=seconds)
+    print(f"{sum(row.significant_direction != 'nothing' for row in rows)} of {len(rows)} report a change in throughput")
 
 
 @main.command("warm")
