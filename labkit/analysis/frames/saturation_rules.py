@@ -211,8 +211,6 @@ def _filled_machine(load: LoadUsage) -> Saturation | None:
     share = f"{_CONSUMER_NAMES.get(largest, largest)} used the most, {format_two_significant_digits(used[largest])}"
     evidence = f"{format_percent(1 - cpu.idle / cpu.cores)} of the CPU was busy, and {share} cores"
     resource = f"the machine's {format_quantity(cpu.cores, 'core')}"
-    if largest == OTHER_PROGRAMS:
-        resource += ", shared with other programs"
     return Saturation("machine", resource, evidence, largest, cores=cpu.cores)
 
 

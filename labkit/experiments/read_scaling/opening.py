@@ -101,7 +101,7 @@ def describe_throughput(run: Run, rows: Sequence[KeyFigure], limits: Mapping[str
         cause = "probably because each server has its own CPU quota" if get_main_comparison_cpu_limit(run) else ""
         limit_sentence = "" if cause else _describe_each_limit(limits)
     elif any(map(paired_changes.is_too_uncertain, rows)):
-        result, cause = "The replicas' effect is unclear", "because the measurements varied too much"
+        result, cause = "The effect is unclear, as throughput varied too much", ""
         limit_sentence = _describe_each_limit(limits) if any(limit.resource for limit in limits.values()) else ""
     elif "slightly higher" in verdicts and verdicts & {"lower", "slightly lower"}:
         result = "The effect on throughput was mixed"

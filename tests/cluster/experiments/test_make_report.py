@@ -19,6 +19,7 @@ from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USER
 from labkit._internal.number_formatting import format_relative_change
 from labkit.analysis.report import html_embedding
 from labkit.clusters.system import procfs
+from labkit.experiments.read_scaling import opening
 from labkit.kit.measuring import cpu_quota
 
 pytestmark = [pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(HANG_DEADLINE_S + 300)]
@@ -131,7 +132,8 @@ def test_results_appear_in_the_heading_and_not_in_progress_output(made):
     run, done = made
     shared, *_ = rows = [row for row in run.answer.rows if row.measure == "requests/s"]
     assert "CPU fell" in run.answer.heading
-    assert len(run.answer.heading.split()) <= 70
+    limits = {limit.resource for limit in opening.find_limits(run).values()}
+    assert len(run.answer.heading.split()) <= (70 if len(limits) == 1 else 85)  # each further limit has a clause
     assert f"({format_relative_change(shared.change)})" in run.answer.heading
     assert shared.low < shared.change < shared.high
     assert shared.interleaved or "too long" in run.record.interleaved[0].skipped, "on a very busy machine"

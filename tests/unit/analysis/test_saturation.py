@@ -10,6 +10,7 @@ import labkit
 from labkit.course import lab_report, read_finding
 from labkit.results.schema import InterleavedResult
 
+pytestmark = pytest.mark.slow
 SERVERS = {"pg1": 3.3, "pg2": 0.05, "pg3": 0.05, "docker-proxy": 0.5}
 LAPTOP = a_host_cpu(cores=16, servers=SERVERS, generator=0.9, lab=0.1, others=0.1, idle=11.0, stolen=0.0)
 FULL = LAPTOP.with_changes(cores=5, idle=0.0)

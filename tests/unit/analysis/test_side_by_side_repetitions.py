@@ -18,6 +18,7 @@ from labkit.course.lab_report import build_warnings
 
 pytestmark = pytest.mark.slow
 
+pytestmark = pytest.mark.slow
 LATENCIES = {"p50_ms": "p50, ms", "p90_ms": "p90, ms", "p99_ms": "p99, ms"}
 LABELS = {"requests_per_s": "per second", **LATENCIES}
 
