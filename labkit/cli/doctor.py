@@ -21,6 +21,7 @@ from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_tex
 from labkit.clusters import private_folders, resource_limits
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.system import binaries, local_ports, server_account
+from labkit.clusters.system.fallback_folders import FALLBACK_ROOT
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.ha import managers
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
@@ -178,9 +179,7 @@ def _check_account() -> DoctorCheckResult:
     while not existing_parent.exists():
         existing_parent = existing_parent.parent
     if not account.can_access(existing_parent):
-        description += (
-            f", who cannot reach {existing_parent}: the servers' files are stored below {server_account.FALLBACK_ROOT}"
-        )
+        description += f", who cannot reach {existing_parent}: the servers' files are stored below {FALLBACK_ROOT}"
     return DoctorCheckResult("account", "ok", description)
 
 

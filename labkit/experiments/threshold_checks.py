@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from labkit._internal.names import PRIMARY_ONLY
-from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
+from labkit.analysis.statistics.run_pairing import explain_duplicate_run
 from labkit.analysis.thresholds import evaluation, parser, targets
 from labkit.analysis.thresholds.parser import Threshold
 from labkit.analysis.thresholds.results import ThresholdReport
@@ -69,7 +69,7 @@ def find_threshold_problems_in_runs(
     if len(experiments := dict.fromkeys(run.experiment for run in all_runs)) > 1:
         return [f"these are runs of {' and '.join(experiments)}; only runs of the same experiment can be compared"]
     # A run that is compared with itself would always pass.
-    duplicates = [why for pair in itertools.combinations(all_runs, 2) if (why := compare.explain_duplicate_run(*pair))]
+    duplicates = [why for pair in itertools.combinations(all_runs, 2) if (why := explain_duplicate_run(*pair))]
     return duplicates + evaluation.list_unmatched_threshold_errors(thresholds, runs, against)
 
 

@@ -264,10 +264,7 @@ def _validate_arguments(
         values |= {"workload": names.API, "url": api.origin.url}
         targets = {names.API: [node for node in cluster.member_nodes if roles[node.name]]}
     else:
-        if isinstance(workload, Collection) and not isinstance(workload, str):
-            problems.append(_SEVERAL_WORKLOADS)
-            workload = "SELECT 1"  # stands in, so that the other arguments are checked too
-        values |= _convert_workload_to_options(workload)
+        values |= _convert_workload_to_options(workload, problems)
         targets = _resolve_targets(cluster, roles, on, problems)
     problems += _list_unsupported_combinations(values, targets, roles, executor, in_background=in_background)
     seeded = None
@@ -330,7 +327,10 @@ def _convert_to_plain_value(value: Any) -> Any:
     return os.fspath(value) if isinstance(value, os.PathLike) else value.item() if hasattr(value, "item") else value
 
 
-def _convert_workload_to_options(workload: object) -> dict[str, Any]:
+def _convert_workload_to_options(workload: object, problems: list[str]) -> dict[str, Any]:
+    if isinstance(workload, Collection) and not isinstance(workload, str):
+        problems.append(_SEVERAL_WORKLOADS)
+        workload = "SELECT 1"  # stands in, so that the other arguments are checked too
     if isinstance(workload, str) and is_script_text(workload):
         return {"workload": INLINE_SCRIPT_NAME, "script": workload}
     value = _convert_to_plain_value(workload)

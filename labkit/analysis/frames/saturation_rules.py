@@ -118,6 +118,11 @@ def describe_saturated_container(run: Run) -> str:
     return next((limit.text for limit in limits if limit.node in run.record.containers), "")
 
 
+def has_busy_generator(run: Run) -> bool:
+    """Return whether the rule for the load generator holds for one of a run's loads."""
+    return any(map(_kept_generator_busy, list_load_usages(run)))
+
+
 def find_saturation(load: LoadUsage) -> Saturation:
     """Apply the rules to one load."""
     if not load.blocks:

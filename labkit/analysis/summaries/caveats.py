@@ -23,6 +23,7 @@ from labkit.analysis.frames.measured_blocks import (
     read_measured_blocks,
 )
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.frames.saturation_rules import has_busy_generator
 from labkit.analysis.frames.utilisation_and_validity import describe_most_common_error
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS
 from labkit.analysis.statistics import compare
@@ -177,12 +178,12 @@ def warn_about_failed_requests(run: Run) -> list[Caveat]:
 
 
 def warn_about_busy_generator(run: Run) -> list[Caveat]:
-    """Warn if the load generator's CPU was nearly saturated. This does not prove that it was the bottleneck."""
-    if not block_stats.list_loads_with_busy_generator(run):
+    """Warn if a load generator was nearly always busy. This does not prove that it was the bottleneck."""
+    if not has_busy_generator(run) and not block_stats.list_loads_with_busy_generator(run):
         return []
     more = 1 + max((len(block.shards) or 1 for block in list_result_blocks(run)), default=1)
     with_make = f" (`make report PROCESSES={more}`)" if run.experiment == "read-scaling" else ""
-    phrase = f"A load generator's core was near 100 % and may be the bottleneck: raise `processes` to {more}{with_make}"
+    phrase = f"A load generator was always busy and may be the bottleneck: raise `processes` to {more}{with_make}"
     return [Caveat(phrase=phrase, tag="busy generator")]
 
 

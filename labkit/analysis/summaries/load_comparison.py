@@ -57,13 +57,13 @@ def estimate_change(baseline: ComparedLoad, candidate: ComparedLoad, metric: str
     before, after = (load.read_figure(node, metric) for load in (baseline, candidate))
     if node != NO_NODE:
         return Change(before, after)
-    values = [[each.request_figures[metric] for each in load.single_loads] for load in (baseline, candidate)]
+    a, b = ([each.request_figures[metric] for each in load.single_loads] for load in (baseline, candidate))
     if not (baseline.repetitions or candidate.repetitions):
         kind, (low, high) = IntervalKind.WITHIN_RUN, _estimate_within_run(baseline, candidate, metric)
     elif baseline.is_paired or baseline.runs == candidate.runs:  # the arms of one run are a pair too
-        kind, (low, high) = IntervalKind.PAIRED_RUNS, _to_changes(intervals.pooled_ratio(*values, [before, after]))
+        kind, (low, high) = IntervalKind.PAIRED_RUNS, _to_changes(intervals.pooled_ratio(a, b, [before, after]))
     else:
-        kind, (low, high) = IntervalKind.UNPAIRED_RUNS, _to_changes(intervals.unpaired_ratio(*values))
+        kind, (low, high) = IntervalKind.UNPAIRED_RUNS, _to_changes(intervals.unpaired_ratio(a, b))
     return Change(before, after) if math.isnan(low) else Change(before, after, (low, high), kind)
 
 
@@ -145,7 +145,7 @@ def _list_unequal_loads(group: LoadGroup) -> Iterator[str]:
 
 def _read_conditions(blocks: Sequence[LoadBlock]) -> dict[str, str]:
     """Return the offered load and the connections as text; "" for a condition that does not apply."""
-    values = {
+    values: dict[str, Sequence[float]] = {
         "virtual users": [round(block.vus) for block in blocks if block.vus],
         "requests offered per second": [block.offered_per_s for block in blocks if block.offered_per_s],
         "connections": [sum(block.connections.values()) for block in blocks if block.connections],

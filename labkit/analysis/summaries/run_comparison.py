@@ -20,6 +20,7 @@ from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, server_differences
 from labkit.analysis.statistics.compare import MIN_SAMPLES_FOR_INTERVAL, RunGroup
+from labkit.analysis.statistics.run_pairing import explain_duplicate_run
 from labkit.analysis.summaries import caveats, client_bound_throughput, paired_changes, stale_replicas
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.analysis.thresholds.estimates import MIN_RUN_NOISE
@@ -115,7 +116,7 @@ def _choose_default_metrics(runs: RunGroup) -> list[str]:
 
 
 def _is_same_run(a: RunGroup, b: RunGroup) -> bool:
-    return len(a) == len(b) == 1 and bool(compare.explain_duplicate_run(a[0], b[0]))
+    return len(a) == len(b) == 1 and bool(explain_duplicate_run(a[0], b[0]))
 
 
 def _list_problems(runs: RunGroup) -> tuple[str, ...]:

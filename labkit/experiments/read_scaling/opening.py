@@ -94,26 +94,27 @@ def describe_throughput(run: Run, rows: Sequence[KeyFigure], limits: Mapping[str
     """Return one or two sentences on whether throughput rose, with each workload's change and limit."""
     if all(row.low is None for row in rows):
         return ["Whether the replicas raised throughput is unknown.", paired_changes.assess_gain(rows).detail]
-    verdicts, cause = {row.verdict for row in rows}, _name_shared_limit(limits)
-    limit_sentence = "" if cause else _describe_each_limit(limits)
+    verdicts, details = {row.verdict for row in rows}, _describe_changes_by_verdict(rows)
     if "higher" in verdicts:
         result = "The replicas raised throughput" if len(verdicts) == 1 else "The replicas raised throughput in part"
         cause = "probably because each server has its own CPU quota" if get_main_comparison_cpu_limit(run) else ""
-        limit_sentence = "" if cause else _describe_each_limit(limits)
     elif any(map(paired_changes.is_too_uncertain, rows)):
-        result, cause = "The effect is unclear, as throughput varied too much", ""
-        limit_sentence = _describe_each_limit(limits) if any(limit.resource for limit in limits.values()) else ""
-    elif "slightly higher" in verdicts and verdicts & {"lower", "slightly lower"}:
-        result = "The effect on throughput was mixed"
-    elif "slightly higher" in verdicts:
-        result = "The replicas raised throughput only slightly"
-    elif "inconclusive" in verdicts:
-        result = "The replicas did not raise throughput significantly"
+        has_known_limit = any(limit.resource for limit in limits.values())
+        unclear = f"The effect is unclear, as throughput varied too much: it {details}."
+        return list(filter(None, [unclear, _describe_each_limit(limits) if has_known_limit else ""]))
     else:
-        result = "The replicas did not raise throughput"
-    details = _describe_changes_by_verdict(rows)
-    sentence = f"{result}, {cause}: throughput {details}." if cause else f"{result}: it {details}."
-    return [sentence, limit_sentence] if limit_sentence else [sentence]
+        result, cause = _describe_lack_of_gain(verdicts), _name_shared_limit(limits)
+    if cause:
+        return [f"{result}, {cause}: throughput {details}."]
+    return list(filter(None, [f"{result}: it {details}.", _describe_each_limit(limits)]))
+
+
+def _describe_lack_of_gain(verdicts: set[ChangeVerdict]) -> str:
+    if "slightly higher" in verdicts and verdicts & {"lower", "slightly lower"}:
+        return "The effect on throughput was mixed"
+    if "slightly higher" in verdicts:
+        return "The replicas raised throughput only slightly"
+    return f"The replicas did not raise throughput{' significantly' if 'inconclusive' in verdicts else ''}"
 
 
 def _describe_changes_by_verdict(rows: Sequence[KeyFigure]) -> str:
