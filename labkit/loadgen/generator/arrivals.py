@@ -125,6 +125,10 @@ class ClosedLoop:
         """
         return (user * _GOLDEN_RATIO + self.phase) % 1 * self.think_s
 
+    def fills(self, connections: int) -> bool:
+        """Return whether the load has at least one user for each of so many connections, from start to end."""
+        return not self.stages and self.users >= connections
+
     def split(self, n: int) -> list[ClosedLoop]:
         """Divide the users evenly among n loads. The target user count of each stage is divided in the same way."""
         return [

@@ -15,7 +15,7 @@ import numpy as np
 from labkit._internal.names import Policy
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import LoadError
-from labkit.loadgen.generator.arrivals import Arrivals
+from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
 from labkit.loadgen.generator.targets import Target as Target
 from labkit.loadgen.generator.targets import compute_even_share
 from labkit.loadgen.workloads.base import Workload
@@ -119,12 +119,12 @@ class LoadSpec:
         """Split the load into n shards that add up to it, each with its own seed and output files."""
         if n == 1:
             return [self]
-        shards: Sequence[Arrivals] = self.arrivals.split(n)
+        targets, shards = self._split_connections_and_arrivals(n)
         seeds = np.random.SeedSequence(self.seed).generate_state(n)
         specs = [
             replace(
                 self,
-                targets=self._build_shard_targets(i, n),
+                targets=targets[i],
                 arrivals=arrivals,
                 seed=int(seeds[i]),
                 part=layout.shard_path(self.part, i),
@@ -138,6 +138,23 @@ class LoadSpec:
         ]
         first_ids = itertools.accumulate((spec.total_connections for spec in specs), initial=self.first_client_id)
         return [replace(spec, first_client_id=first_id) for spec, first_id in zip(specs, first_ids, strict=False)]
+
+    def _split_connections_and_arrivals(self, n: int) -> tuple[list[tuple[Target, ...]], Sequence[Arrivals]]:
+        """Return each shard's targets and arrivals.
+
+        Under round-robin, a shard with 6 connections to one node and 5 to another queues all its users at the second.
+        So a queueing load gives each shard equally many connections to every node, and users in proportion to them.
+        Its throughput and latency are then those of one generator, even if n does not divide the connections.
+        """
+        arrivals, pools = self.arrivals, {target.connections for target in self.targets}
+        has_equal_pools = self.clients is None and len(pools) == 1 and min(pools) >= n
+        if not (has_equal_pools and isinstance(arrivals, ClosedLoop) and arrivals.fills(self.total_connections)):
+            return [self._build_shard_targets(i, n) for i in range(n)], arrivals.split(n)
+        per_node = [compute_even_share(self.targets[0].connections, i, n) for i in range(n)]
+        ends = [arrivals.users * end // sum(per_node) for end in itertools.accumulate(per_node, initial=0)]
+        users = [end - start for start, end in itertools.pairwise(ends)]
+        targets = [tuple(replace(target, connections=count) for target in self.targets) for count in per_node]
+        return targets, [replace(shard, users=count) for shard, count in zip(arrivals.split(n), users, strict=True)]
 
     def _build_shard_targets(self, i: int, n: int) -> tuple[Target, ...]:
         """Return the targets with the connection counts for the i-th of n shards.

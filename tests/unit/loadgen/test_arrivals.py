@@ -109,7 +109,22 @@ def test_connections_are_split_evenly_between_shards(counts: list[int], n: int) 
         assert sum(mine) == count
         assert max(mine) - min(mine) <= 1
     assert spec.total_connections == sum(counts)
-    assert max(part.total_connections for part in parts) - min(part.total_connections for part in parts) <= 1
+    step = len(counts) if len(set(counts)) == 1 else 1  # equal pools stay equal within each shard
+    assert max(part.total_connections for part in parts) - min(part.total_connections for part in parts) <= step
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize("users", [32, 1000])
+def test_every_shard_has_equal_pools_and_the_same_users_per_connection(nodes, users):
+    targets = tuple(Target(f"pg{i}", "", 32 // nodes) for i in range(nodes))
+    spec = LoadSpec(GetUserWorkload(DatasetSpec(100)), targets, ClosedLoop(users), 1, 0, 1, 0, Path("part.parquet"))
+    for n in range(1, 17):
+        parts = spec.split(n)
+        assert sum(part.arrivals.users for part in parts) == users
+        assert sum(part.total_connections for part in parts) == 32
+        for part in parts:
+            assert len({target.connections for target in part.targets}) == 1
+            assert part.arrivals.users == pytest.approx(users / 32 * part.total_connections, abs=1)
 
 
 @given(total=counts, n=shards)
