@@ -10,7 +10,7 @@ from labkit.analysis.charts.bars import Bar, BarChart, Segment
 from labkit.analysis.charts.markup import Tone
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames import containers
-from labkit.analysis.frames.compared_loads import TitledRuns
+from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, LoadUsage, list_titled_usages
 from labkit.analysis.frames.row_helpers import group_by
 
@@ -20,7 +20,7 @@ _FIXED_TONES: dict[str, Tone] = {_GENERATOR: "purple", _PROXY: "sky", _SERVICE: 
 _SERVER_TONES: tuple[Tone, ...] = ("blue", "red", "green", "yellow")
 
 
-def build_cpu_shares_chart(runs: TitledRuns) -> BarChart:
+def build_cpu_shares_chart(runs: RunsByTitle) -> BarChart:
     """Chart a bar for each workload and arm, as long as the servers' machine has cores. Raises BadInput."""
     named = list_titled_usages(runs)
     loads = [load for _, load in named]

@@ -13,6 +13,7 @@ import pandas as pd
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames import compared_loads, node_time_series, request_table
 from labkit.analysis.frames.compared_loads import NO_NODE, REQUEST_METRICS, ComparedLoad
+from labkit.analysis.frames.request_stats import NOT_SENT
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import run_pairing
 from labkit.errors import BadInput
@@ -124,7 +125,11 @@ def group_loads(lists: Sequence[TitledList], *, paired: bool = False) -> list[Lo
     return [
         group
         for workload, of_workload in by_workload.items()
-        for group in _pool_by_users(workload, _number_repeated_columns(of_workload, reserved), paired=paired)
+        for group in _pool_by_users(
+            workload,
+            _number_repeated_columns(of_workload, reserved),
+            paired=paired and workload != NOT_SENT,  # only some runs of an HTTP mix have that row
+        )
     ]
 
 
@@ -149,7 +154,7 @@ def _find_problems(lists: Sequence[TitledList]) -> Iterator[str]:
 
 def _find_unpaired_series(by_workload: Mapping[str, Sequence[_Series]]) -> Iterator[str]:
     for workload, series in by_workload.items():
-        if len({len(loads) for loads in series}) > 1:
+        if len({len(loads) for loads in series}) > 1 and workload != NOT_SENT:
             counts = ", ".join(f"“{loads[0].heading}” has {len(loads)}" for loads in series)
             yield f"paired: each title needs the same number of runs of {workload}, but {counts}"
 

@@ -10,8 +10,8 @@ from functools import cached_property
 import pandas as pd
 
 from labkit.analysis.frames import load_groups, node_time_series, request_table
-from labkit.analysis.frames.compared_loads import TitledRuns, open_titled_runs
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
+from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.frames.resource_samples import resources, tabulate_resources_in_blocks
 from labkit.analysis.frames.row_helpers import filter_rows, group_by
 from labkit.errors import BadInput
@@ -64,8 +64,9 @@ class LoadUsage:
         """The CPU limit of each node or container that may use less than the machine's cores."""
         cores = self.cpu.cores if self.cpu else math.inf
         planned = {node: block.node_cpus for block in self.blocks[:1] if block.node_cpus for node in self.nodes}
-        sampled = filter_rows(self.samples, metric="cpu_limit_cores").groupby("node", observed=True)["value"].median()
-        return {str(name): float(limit) for name, limit in (planned | dict(sampled)).items() if limit < cores}
+        # A block's first sample may still have the previous block's limit. A limit counts only if it always applied.
+        sampled = filter_rows(self.samples, metric="cpu_limit_cores").groupby("node", observed=True)["value"].max()
+        return {str(name): float(limit) for name, limit in (dict(sampled) | planned).items() if limit < cores}
 
     @property
     def is_generator_on_machine(self) -> bool:
@@ -110,16 +111,24 @@ def _select_heaviest(blocks: Sequence[LoadBlock]) -> list[LoadBlock]:
     return by_step[max(by_step)]
 
 
-def list_titled_usages(runs: TitledRuns) -> list[tuple[str, LoadUsage]]:
+def list_titled_usages(runs: RunsByTitle) -> list[tuple[str, LoadUsage]]:
     """List the loads of some runs, each with the name of its column in `frames.side_by_side`. Raises BadInput."""
-    titled, usages = open_titled_runs(runs), []
+    lists, usages = load_groups.open_titled_lists(runs), []
+    titled = [pair for title, of_title, _ in lists for pair in _title_each_run(title, of_title)]
     problems = [] if titled else ["runs: no run was given"]
     for title, run in titled:
         if not (loads := list_load_usages(run)):
             problems.append(f"runs: {run.id} has no load: {request_table.explain_missing_requests(run)}")
         keys = [(load.workload, load.arm) for load in loads]
-        name = load_groups.choose_column_naming(keys, title, is_only_title=len(titled) == 1)
+        name = load_groups.choose_column_naming(keys, title, is_only_title=len(lists) == 1)
         usages += [(name(load.arm), load) for load in loads]
     if problems:
         raise BadInput(problems, subject="arguments")
     return usages
+
+
+def _title_each_run(title: str, runs: Sequence[Run]) -> list[tuple[str, Run]]:
+    """Number the runs of a title if their workloads do not distinguish them."""
+    workloads = [load.workload for run in runs for load in list_load_usages(run)[:1]]
+    are_repeated = len(set(workloads)) < len(workloads)
+    return [(f"{title}, run {number}" if are_repeated else title, run) for number, run in enumerate(runs, 1)]

@@ -20,13 +20,13 @@ from labkit._internal.number_formatting import (
     join_with_and,
 )
 from labkit.analysis.frames import node_outages, request_stats, wait_events
-from labkit.analysis.frames.compared_loads import TitledRuns
+from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, LoadUsage, list_load_usages, list_titled_usages
 from labkit.analysis.frames.measured_blocks import has_only_samples, list_bottleneck_test_blocks
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
 from labkit.results.checkers import offered_load
-from labkit.results.checkers.host_cpu import GENERATOR, LAB
+from labkit.results.checkers.host_cpu import GENERATOR, LAB, SERVICE
 from labkit.results.store import Run
 
 Kind = Literal["offered load", "quota", "generator", "one core", "machine", "connections", "unknown"]
@@ -34,6 +34,7 @@ OTHER_PROGRAMS = "others"
 
 _NEARLY_ALL = 0.9
 _NEAR_LIMIT_PERCENT, _MIN_THROTTLED_PERCENT = 70.0, 25.0
+_MAX_STRANDED_IDLE_SHARE = 0.2
 _ONE_TASK = 0.9, 1.5
 """The load of a process that never sleeps. Its helper threads add a little."""
 _ONE_CORE_PERCENT = 75.0, 110.0
@@ -43,6 +44,7 @@ _MIN_SAMPLES = 2
 _CONSUMER_NAMES = {
     GENERATOR: "the load generator",
     LAB: "labkit's sampler",
+    SERVICE: "the HTTP service",
     OTHER_PROGRAMS: "other programs",
     DOCKER_PROXY: "Docker's proxy",
 }
@@ -65,7 +67,7 @@ class Saturation:
         resource: the limit as a phrase, such as "the machine's 2 cores"; empty if it is unknown.
         evidence: a clause with the figure that shows the limit, or the reason why it is unknown.
         is_proven: whether an experiment or the load's own definition shows the limit, rather than utilization.
-        cores: the machine's cores, for the kind "machine".
+        cores: the machine's cores, for the kind "machine"; 0 if they are those of Docker's virtual machine.
     """
 
     kind: Kind
@@ -82,19 +84,20 @@ class Saturation:
         return f"The limit was {'' if self.is_proven else 'probably '}{self.resource}: {self.evidence}."
 
 
-def saturation(runs: TitledRuns) -> pd.DataFrame:
+def saturation(runs: RunsByTitle) -> pd.DataFrame:
     """Return the resource that limited each workload and arm, from the stored measurements and without extra load.
 
         labkit.frames.saturation({"primary only": before, "replicas": after})
 
-    `runs` is as in `plots.side_by_side`. A sweep is judged at its highest load. The columns are all str:
+    `runs` is as in `plots.side_by_side`. A title may also have a list of runs, each of which gets its own rows.
+    A sweep is judged at its highest load. The columns are all str:
 
     - workload.
     - arm: the arm or title, as the columns of `frames.side_by_side` name it.
     - kind: "offered load", "quota", "generator", "one core", "machine", "connections" or "unknown". docs/reports.md
       gives the rule for each.
     - node: the node or container that was saturated, or "". For "machine" it is the largest consumer, which can also be
-      "generator", "docker-proxy", "lab" (labkit itself) or "others" (other programs).
+      "generator", "service", "docker-proxy", "lab" (labkit itself) or "others" (other programs).
     - text: one sentence with the figure that shows the limit.
 
     Raises BadInput if a run has no load.
@@ -172,16 +175,18 @@ def _used_cpu_quota(load: LoadUsage) -> Saturation | None:
     if at_limit.empty:
         return None
     names = [str(name) for name in at_limit.index]
-    shares = (f"{name} used {at_limit[name]:.0f} % of its {load.quotas[name]:g} CPU" for name in names)
+    # The samples of a turn can exceed 100 %, because they include its lead-in, in which the quota is still full.
+    amounts = {name: "all" if at_limit[name] >= 100 else f"{at_limit[name]:.0f} %" for name in names}
+    shares = (f"{name} used {amount} of its {load.quotas[name]:g} CPU" for name, amount in amounts.items())
     return Saturation("quota", f"the CPU quota of {join_with_and(names)}", join_with_and(shares), names[0])
 
 
 def _kept_generator_busy(load: LoadUsage) -> Saturation | None:
-    if load.cpu is None or load.cpu.is_saturated or any(block.reported for block in load.blocks):  # k6 has threads
+    if load.cpu is None or _is_machine_full(load) or any(block.reported for block in load.blocks):  # k6 has threads
         return None
     busy = 1 - load.average(lambda block: block.generator_idle_fraction)
     evidence = f"it was running or waiting for a core {format_percent(busy)} of the time"
-    if math.isnan(busy):  # older runs recorded only the CPU use
+    if math.isnan(busy):  # older runs, and those on macOS, have only the CPU use
         percent = load.average(lambda block: block.generator_cpu_percent)
         busy, evidence = float(percent > MAX_GENERATOR_CPU_PERCENT), f"it used {percent:.0f} % of its core"
     if busy < _NEARLY_ALL:
@@ -207,24 +212,27 @@ def _filled_one_core(load: LoadUsage) -> Saturation | None:
 
 
 def _filled_machine(load: LoadUsage) -> Saturation | None:
-    if (cpu := load.cpu) is None or not cpu.is_saturated or not _has_servers_cpu(load):
+    if (cpu := load.cpu) is None or not _is_machine_full(load) or not _has_servers_cpu(load):
         return None
     used = load.server_cores | {OTHER_PROGRAMS: cpu.external_cores}
     if load.is_generator_on_machine:
-        used |= {GENERATOR: cpu.generator, LAB: cpu.lab or 0.0}
+        used |= {GENERATOR: cpu.generator, LAB: cpu.lab or 0.0, SERVICE: cpu.service or 0.0}
     largest = max(used, key=used.__getitem__)
     share = f"{_CONSUMER_NAMES.get(largest, largest)} used the most, {format_two_significant_digits(used[largest])}"
     evidence = f"{format_percent(1 - cpu.idle / cpu.cores)} of the CPU was busy, and {share} cores"
-    resource = f"the machine's {format_quantity(cpu.cores, 'core')}"
-    return Saturation("machine", resource, evidence, largest, cores=cpu.cores)
+    cores = format_quantity(cpu.cores, "core")
+    if not load.is_generator_on_machine:
+        return Saturation("machine", f"the {cores} of Docker's virtual machine", evidence, largest)
+    return Saturation("machine", f"the machine's {cores}", evidence, largest, cores=cpu.cores)
 
 
 def _kept_connections_busy(load: LoadUsage) -> Saturation | None:
     is_direct = not request_stats.is_api_load(load.run) and not any(block.pools for block in load.blocks)
-    if not is_direct or load.cpu is None or load.cpu.is_saturated or not _has_servers_cpu(load):
+    if not is_direct or load.cpu is None or _is_machine_full(load) or not _has_servers_cpu(load):
         return None
     busy = load.average(lambda block: block.pool_busy_fraction)
-    if not busy >= _NEARLY_ALL or _list_doubtful_quotas(load):  # a throttled server keeps its connections busy too
+    # A throttled server or a slow generator keeps the connections busy too.
+    if not busy >= _NEARLY_ALL or _list_doubtful_quotas(load) or _is_generator_doubtful(load):
         return None
     connections, users = sum(load.blocks[0].connections.values()), load.blocks[0].vus
     pool = format_quantity(connections, "connection")
@@ -251,9 +259,31 @@ def _explain_unknown(load: LoadUsage) -> str:
         return "the servers' CPU use was not measured"
     if doubtful := _list_doubtful_quotas(load):
         return f"the samples do not show whether {join_with_and(doubtful)} reached the CPU quota"
+    if _is_generator_doubtful(load):
+        percent = load.average(lambda block: block.generator_cpu_percent)
+        return f"the load generator used {percent:.0f} % of its core, and its idle time was not recorded"
     if has_only_samples(load.run):
         return f"{_describe_idle_cores(load)}, and the requests were not recorded"
     return f"nothing that was measured was saturated, and {_describe_idle_cores(load)}"
+
+
+def _is_machine_full(load: LoadUsage) -> bool:
+    """Return whether under 10 % of the CPU was idle, or under 20 % while the load generator waited for a core.
+
+    With many short requests, the scheduler leaves about a tenth of two cores idle although tasks wait for the other
+    core. The generator is then never idle, yet uses only half a core, and a second one would not help.
+    """
+    assert load.cpu is not None
+    is_never_idle = load.average(lambda block: block.generator_idle_fraction) <= 1 - _NEARLY_ALL
+    waited_for_core = is_never_idle and load.average(lambda block: block.generator_cpu_percent) < _NEAR_LIMIT_PERCENT
+    is_nearly_full = load.cpu.idle < _MAX_STRANDED_IDLE_SHARE * load.cpu.cores
+    return load.cpu.is_saturated or (is_nearly_full and waited_for_core and load.is_generator_on_machine)
+
+
+def _is_generator_doubtful(load: LoadUsage) -> bool:
+    """Return whether a generator may have been saturated below full CPU use, which only its idle time would show."""
+    has_idle_time = not math.isnan(load.average(lambda block: block.generator_idle_fraction))
+    return not has_idle_time and load.average(lambda block: block.generator_cpu_percent) > _NEAR_LIMIT_PERCENT
 
 
 def _list_doubtful_quotas(load: LoadUsage) -> list[str]:

@@ -9,14 +9,14 @@ from matplotlib.ticker import MaxNLocator
 from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.charts.markup import COLOURS
 from labkit.analysis.formatting import SMALL_FONT_PT
-from labkit.analysis.frames.compared_loads import TitledRuns
+from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.plots.over_time import create_pyplot_figure
 from labkit.analysis.plots.style import FigureSize, choose_figure_size, scale_font, style_context, wrap_text
 
 _BAR_HEIGHT, _LEGEND_COLUMNS, _LABEL_CHARS = 0.36, 4, 90
 
 
-def cpu_shares(runs: TitledRuns, *, figsize: FigureSize = None) -> Figure:
+def cpu_shares(runs: RunsByTitle, *, figsize: FigureSize = None) -> Figure:
     """Plot who used the machine's cores, as a stacked bar for each workload and arm, and return the Figure.
 
         labkit.plots.cpu_shares({"primary only": before, "replicas": after})

@@ -218,9 +218,13 @@ def _describe_pooling(groups: Sequence[LoadGroup]) -> list[str]:
     if not (pooled := [load for load in loads if load.repetitions]):
         return []
     counts = format_min_to_max(len(load.runs) for load in loads)
+    method = "; those of the requests are geometric means, or arithmetic ones if a run has a zero"
     if pooled[0].is_paired:
-        return [f"Each figure covers {counts} runs, and the errors are their total."]
-    return [f"Each figure covers {counts} runs; those of the requests are geometric means."]
+        method = ", and the errors are their total"
+    notes = [f"Each figure covers {counts} runs{method}."]
+    if any(each.request_figures["requests_per_s"] == 0 for load in pooled for each in load.repetitions):
+        notes.append("A run without a successful request adds no latency, and leaves its change without an interval.")
+    return notes
 
 
 def _describe_method(row: _Row) -> Iterator[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from labkit._internal.names import INSERT
 from labkit._internal.number_formatting import (
     finite_or_none,
     format_duration,
@@ -181,6 +182,8 @@ def warn_about_busy_generator(run: Run) -> list[Caveat]:
     """Warn if a load generator was nearly always busy. This does not prove that it was the bottleneck."""
     if not has_busy_generator(run) and not block_stats.list_loads_with_busy_generator(run):
         return []
+    if run.parameters.get("workload") == INSERT:  # it allows only one process
+        return [Caveat(phrase="The load generator was always busy and may be the bottleneck", tag="busy generator")]
     more = 1 + max((len(block.shards) or 1 for block in list_result_blocks(run)), default=1)
     with_make = f" (`make report PROCESSES={more}`)" if run.experiment == "read-scaling" else ""
     phrase = f"A load generator was always busy and may be the bottleneck: raise `processes` to {more}{with_make}"

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 SERVERS = {"pg1": 3.3, "pg2": 0.05, "pg3": 0.05, "docker-proxy": 0.5}
 LAPTOP = a_host_cpu(cores=16, servers=SERVERS, generator=0.9, lab=0.1, others=0.1, idle=11.0, stolen=0.0)
 FULL = LAPTOP.with_changes(cores=5, idle=0.0)
+NEARLY_FULL = LAPTOP.with_changes(cores=6, idle=1.0)
 SMALL = {"rounds": 3, "block_s": 0.5, "warmup_s": 0.1, "rate": 200.0, "vus": 8}
 
 
@@ -29,9 +30,13 @@ def set_blocks(run, workload=None, **fields):
         ({"generator_idle_fraction": 0.02, "generator_cpu_percent": 80.0}, "generator", ""),
         ({"generator_cpu_percent": 99.0}, "generator", ""),  # an older run
         ({"generator_idle_fraction": 0.3, "generator_cpu_percent": 99.0, "pool_busy_fraction": 0.5}, "unknown", ""),
+        ({"generator_cpu_percent": 80.0}, "unknown", ""),
         ({"generator_idle_fraction": 0.3}, "connections", ""),
+        ({"host_cpu": FULL.with_changes(cores=9, service=4.0)}, "machine", "service"),
         ({"generator_idle_fraction": 0.0, "host_cpu": FULL}, "machine", "pg1"),
         ({"host_cpu": FULL.with_changes(cores=9, others=4.1)}, "machine", "others"),
+        ({"generator_idle_fraction": 0.0, "host_cpu": NEARLY_FULL, "generator_cpu_percent": 45.0}, "machine", "pg1"),
+        ({"generator_idle_fraction": 0.0, "host_cpu": NEARLY_FULL, "generator_cpu_percent": 95.0}, "generator", ""),
         ({"host_cpu": FULL, "sqlstates": {"57P01": 50}}, "unknown", ""),
         ({"node_cpus": 0.25}, "unknown", ""),  # the use of the quota was not sampled
     ],
@@ -49,6 +54,20 @@ def test_experiment_that_has_decided_overrides_the_rules(make_run):
     (row,) = labkit.frames.saturation(make_run(changes={"connections doubled": 1.5}, **recipe)).itertuples()
     assert row.kind == "connections"
     assert "probably" not in row.text
+
+
+def test_each_run_of_a_list_has_its_rows_and_dockers_machine_is_named(make_run):
+    runs = [make_run(workloads=("get-user",), arms=ARMS[:1], host_cpu=FULL, seed=seed, **SMALL) for seed in (1, 2)]
+    runs[1].update(host=runs[1].record.host.with_changes(engine_cores=5))
+    limits = labkit.frames.saturation({"before": runs})
+    assert list(limits["arm"]) == ["before, run 1", "before, run 2"]
+    assert ["Docker's virtual machine" in text for text in limits["text"]] == [False, True]
+
+
+def test_limit_of_the_previous_block_is_no_quota():
+    (ax,) = labkit.plots.cpu_shares(sample_of("cpu-budget")).axes
+    assert not any("quota" in text.get_text() for text in ax.texts if "shared" in text.get_text())
+    plt.close("all")
 
 
 def test_runs_without_a_steady_load_are_unknown_or_refused():
@@ -81,6 +100,7 @@ def test_findings_name_labkit_first_and_each_workloads_limit_and_cut_no_result(m
     heading = run.answer.heading
     assert heading.startswith("The load generator, not PostgreSQL, probably limited get-user.")
     assert "the machine's 5 cores for search-users" in heading
+    assert any("PROCESSES=2" in warning for warning in run.warnings)
     page = BeautifulSoup(labkit.report(run).read_text(encoding="utf-8"), "html.parser")
     section = page.find(id="limits").parent
     assert len(section.select(".bars .track")) == 4
