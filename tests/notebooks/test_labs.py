@@ -62,7 +62,8 @@ def execute(lab_data, provider, tmp_path):
         notebook = nbformat.read(lab, as_version=4)
         names.append(re.search(r'cluster_name = "([\w-]+)"', "".join(cell.source for cell in notebook.cells))[1])
         notebook = run_with_papermill(notebook, checks, tmp_path, provider=provider, **parameters)
-        if provider == "docker" or parameters.get("mode") == "async":  # the HTML exports depend on neither
+        # The HTML exports depend on neither the provider nor the mode. Lab 1's are slow, so `make test` skips them.
+        if provider != ("docker" if lab == READ_REPLICAS else "embedded") or parameters.get("mode") == "async":
             return sum("image/png" in out.get("data", {}) for cell in notebook.cells for out in cell.get("outputs", []))
         return images_in_exports(notebook)
 
