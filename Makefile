@@ -64,7 +64,7 @@ help:
 	@echo "make lab      JupyterLab on this machine only, on your copies of the notebooks; prints its address with the token"
 	@echo "make site     lessons, manual and recorded runs as static pages in build/site"
 	@echo "make unit     the tests that need no server"
-	@echo "make test     the fast unit tests, and each capability on real servers, in under five minutes"
+	@echo "make test     the fast unit tests, and each capability on real servers, in about four minutes"
 	@echo "make test-more   all other tests; those of a missing program, such as Docker or Patroni, are skipped"
 	@echo "make test-all   both"
 	@echo "make coverage   which lines the tests run, in subprocesses too; writes build/coverage/html   (TESTS=tests/unit: only these)"

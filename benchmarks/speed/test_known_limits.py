@@ -20,7 +20,7 @@ def test_slowed_generator_is_named(cluster):
 @needs("docker")
 @pytest.mark.usefixtures("lab_data")
 def test_backend_with_one_thread_is_named(tmp_path):
-    with running(dataclasses.replace(AWKWARD, replicas=()), tmp_path, backend=True) as project:
+    with running(dataclasses.replace(AWKWARD, replicas=("db-slave1",)), tmp_path, backend=True) as project:
         stack = labkit.compose(project.name)
         users = stack.primary().sql("SELECT id FROM users")
         api = labkit.http(project.backend_url()).login("/login", json={"id": users.id[0], "password": "secret"})
