@@ -144,7 +144,8 @@ def up(
 
 def relocate_if_moved(name: str, provider: str) -> None:
     """Prepare an embedded cluster for a start in the folder to which it was moved or copied. Raises ClusterError."""
-    if provider == EMBEDDED.name:
+    # An unusable data folder lists no cluster, and the start then reports its cause.
+    if provider == EMBEDDED.name and name in EmbeddedProvider().list_cluster_names():
         EmbeddedProvider().relocate_if_moved(name, may_stop_servers=True)
 
 
