@@ -10,6 +10,7 @@ from fixtures.api_server import serve_api
 
 import labkit
 from labkit._internal.number_formatting import format_number
+from labkit.analysis.statistics import run_pairing
 from labkit.course.own_stack import failed_requests, read_loads
 from labkit.course.own_stack.read_comparison import QUERIES, ReadComparison, describe_changed_conditions, get_load_facts
 
@@ -92,7 +93,8 @@ def test_a_slow_backend_gets_a_number_of_users_with_which_each_query_shows_its_c
     load("before")
     runs = lab._open_step("before")
     assert not any(run.answer.problems for run in runs.values())
-    table = ReadComparison([{"before": runs, "after": runs}]).tabulate()
+    load("after")
+    table = lab.open_comparison().tabulate()
     get, search = (float(table.loc[(query, "requests", "per second"), "before"]) for query in QUERIES)
     assert get / search == pytest.approx(5, rel=0.2)
 
@@ -125,6 +127,8 @@ def test_failed_reads_stop_the_kill_and_all_parts_of_the_report_share_their_figu
     assert "vus from 4 to 9 and the table from 100 to 200 rows" in warning
 
     (pair,) = reads.pairs
+    # Three pairs made of one have a known mean and an interval around zero, but a repeated run is normally refused.
+    monkeypatch.setattr(run_pairing, "explain_duplicate_run", lambda *_: None)
     repeated = ReadComparison([pair, pair, {"before": pair["after"], "after": pair["before"]}])
     table, rates = repeated.tabulate(), [runs["get-user"].table().requests_per_s[0] for runs in pair.values()]
     before, after, _ = table.loc["get-user", "requests", "per second"]
