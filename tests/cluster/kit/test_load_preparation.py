@@ -28,5 +28,6 @@ def test_no_scram_keys_are_added_for_a_login_that_would_fail(cluster, change):
 def test_closing_the_generators_abandons_their_preloading():
     with GeneratorPool(wait=False) as generators:
         generators.preload([create_workload("get-user", DatasetSpec(users=100_000_000))])
-    assert generators._preloading.cancelled() or generators._preloading.exception() is not None
+    (preloading,) = generators._preloading
+    assert preloading.cancelled() or preloading.exception() is not None
     assert [psutil.pid_exists(pid) for pid in generators.pids] == [False]
