@@ -78,8 +78,8 @@ def up(
         startup_checks.check_spec(ClusterSpec(name, replicas, base_port, settings))
         private_folders.create_private_folder(cluster_provider.declaration.root())
         cancel_teardown(cluster_provider.declaration.name, name)
+    relocate_if_moved(name, provider)
     if provider == EMBEDDED.name:
-        relocate_if_moved(name, provider)
         manager_record = record.read(name)
     if manager_record is None and manager is None:
         manager_options = {"preset": preset, "timings": timings, "stores": stores}
