@@ -48,7 +48,7 @@ class OwnTimes:
 
     @property
     def idle_fraction(self) -> float | None:
-        """The share of the time in which the thread was blocked; None if waits for a core cannot be told apart."""
+        """The share of the time in which the thread was blocked; None if the time waiting for a core is unknown."""
         return None if self.run_queue_ns is None else self.blocked_ns / max(self.elapsed_ns, 1)
 
 
