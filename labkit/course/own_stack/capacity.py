@@ -5,11 +5,7 @@ In a closed loop, the mean latency is the number of users divided by the through
 
 from __future__ import annotations
 
-import contextlib
-import time
-from concurrent.futures import ThreadPoolExecutor
-
-from labkit.errors import LabkitError
+from labkit.course.own_stack.probe import measure_throughput
 from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.http_api import ApiRequest
 from labkit.results.store import Run
@@ -25,7 +21,7 @@ _SETTLING_SHARE, _MAX_SETTLING_S = 0.25, 5.0
 
 def warm_up(request: ApiRequest, vus: int, duration_s: float) -> None:
     """Send a request concurrently, so that the backend's pools and the servers' caches fill before a load."""
-    _measure_throughput(request, min(vus, _WARM_UP_USERS), _choose_settling_s(duration_s))
+    measure_throughput(request, min(vus, _WARM_UP_USERS), _choose_settling_s(duration_s))
 
 
 def find_insufficient_capacity(request: ApiRequest, vus: int) -> float | None:
@@ -35,7 +31,7 @@ def find_insufficient_capacity(request: ApiRequest, vus: int) -> float | None:
     """
     previous = 0.0
     for users in _PROBE_USERS:
-        throughput = _measure_throughput(request, min(users, vus), _PROBE_S)
+        throughput = measure_throughput(request, min(users, vus), _PROBE_S)
         if throughput * _MAX_LATENCY_S >= vus:
             return None
         if users >= vus or throughput <= _MIN_GROWTH * previous:
@@ -65,19 +61,3 @@ def _round_down(users: float) -> int:
     whole = max(1, int(users))
     unit: int = 10 ** (len(str(whole)) - 1)
     return whole - whole % unit
-
-
-def _measure_throughput(request: ApiRequest, users: int, duration_s: float) -> float:
-    """Return the responses per second of a closed loop, whatever their status. A user stops if it gets none."""
-    start = time.monotonic()
-
-    def count_responses(_user: int) -> int:
-        responses = 0
-        with contextlib.suppress(LabkitError):
-            while not responses or time.monotonic() < start + duration_s:
-                request.send()
-                responses += 1
-        return responses
-
-    with ThreadPoolExecutor(users) as pool:
-        return sum(pool.map(count_responses, range(users))) / (time.monotonic() - start)
