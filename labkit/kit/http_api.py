@@ -13,6 +13,7 @@ import re
 import ssl
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from http.client import HTTPMessage
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
@@ -312,10 +313,17 @@ def send_once(
         text = expected_text.render([row], [number])[0]
         lacks_text = not responses.contains_text(responses.decompress_body(body), text)
     secrets += list_cookie_secrets(logins.read_cookies(headers))
-    excerpt = responses.excerpt_response(status, headers.get("Location", ""), body, secrets, lacks_text=lacks_text)
+    location = headers.get("Location", "")
+    # ApiResponse replaces each of these functions with its text when an excerpt is first read.
+    excerpt: Any = partial(responses.excerpt_response, status, location, body, secrets, lacks_text=lacks_text)
+    sent: Any = partial(_excerpt_request, message, secrets)
     unreadable = responses.describe_unreadable_encoding(headers.get("Content-Encoding", ""))
-    sent = excerpt_body(re.sub(rb"(?s)HTTP/1.1\r\n.*?\r\n\r\n", b"", message, count=1), secrets, max_chars=600)
     return ApiResponse(status, status in expected and not lacks_text, headers, body, unreadable or excerpt, sent)
+
+
+def _excerpt_request(message: bytes, secrets: Sequence[str]) -> str:
+    """Return a request's method, its path and the start of its body, without its headers and its secrets."""
+    return excerpt_body(re.sub(rb"(?s)HTTP/1.1\r\n.*?\r\n\r\n", b"", message, count=1), secrets, max_chars=600)
 
 
 def list_json_fields(document: Any, prefix: str = "") -> list[str]:
@@ -346,6 +354,19 @@ class ApiResponse:
 
     def __repr__(self) -> str:
         return f"<ApiResponse {self.status}: {self.excerpt}>"
+
+    if not TYPE_CHECKING:  # A type checker would accept any misspelled attribute.
+
+        def __getattribute__(self, name: str) -> Any:
+            """Compute the excerpts on first use, because masking a large body takes far longer than its request."""
+            if name in ("excerpt", "request_excerpt", "__dict__"):
+                values = super().__getattribute__("__dict__")
+                values.update({key: value() for key, value in values.items() if isinstance(value, partial)})
+            return super().__getattribute__(name)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Compute the excerpts for a pickle or a copy, because the functions that compute them hold the secrets."""
+        return vars(self)
 
     @property
     def text(self) -> str:

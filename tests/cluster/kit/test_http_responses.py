@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import gzip
-from collections.abc import Iterator
+import pickle
+from collections.abc import Callable, Iterator
 from http.client import HTTPMessage
 
 import pytest
@@ -12,6 +15,7 @@ from fixtures.api_server import ApiServer, serve_api
 import labkit
 from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput, LoadError
+from labkit.loadgen.http_api import secrets
 
 OK = b"HTTP/1.1 200 OK\r\nConnection: close\r\nSet-Cookie: a=1\r\nset-cookie: b=2\r\n"
 HINTS = b"HTTP/1.1 103 Early Hints\r\nSet-Cookie: hint=1\r\n\r\n"
@@ -61,6 +65,46 @@ def test_send_and_a_load_judge_a_response_alike(cluster: Cluster, server: ApiSer
     run = labkit.load_test(cluster, list(requests.values()), rate=200, duration_s=1, warmup_s=0, seed=1)
     outcomes = set(zip(run.table("scripts")["script"], run.table("ops")["outcome"], strict=True))
     assert outcomes == {(path, "ok" if path in ACCEPTED else "fail") for path in requests}
+
+
+def test_send_masks_only_once_an_excerpt_is_read(server: ApiServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    masked: list[str] = []
+    monkeypatch.setattr(secrets, "mask_known_secrets", lambda text, _secrets: masked.append(text) or text)
+    response = labkit.http(server.url).get("/large").send()
+    assert (response.ok, response.text[0], masked) == (True, "x", [])
+    assert response.excerpt == response.excerpt == "x" * 200
+    assert len(masked) == 2  # the response and the request
+
+
+@pytest.mark.parametrize(
+    "read_fields",
+    [
+        vars,
+        dataclasses.asdict,
+        lambda response: dataclasses.replace(response, ok=False).__getstate__(),
+        lambda response: vars(copy.copy(response)),
+        lambda response: vars(copy.deepcopy(response)),
+        lambda response: vars(pickle.loads(pickle.dumps(response))),
+    ],
+)
+def test_every_copy_of_a_response_has_masked_text(
+    server: ApiServer, read_fields: Callable[[labkit.ApiResponse], dict[str, object]]
+) -> None:
+    fields = read_fields(labkit.http(server.url).post("/status/400", json={"password": "hunter2"}).send())
+    assert list(fields) == ["status", "ok", "headers", "body", "excerpt", "request_excerpt"]
+    for text in (fields["excerpt"], fields["request_excerpt"]):
+        assert type(text) is str
+        assert "***" in text
+        assert "hunter2" not in text
+
+
+def test_response_reveals_no_secret_of_its_request_and_equals_a_constructed_one(server: ApiServer) -> None:
+    request = labkit.http(server.url, {"X-Token": "t0ken-of-ann"}).post("/status/400", json={"password": "hunter2"})
+    assert b"t0ken-of-ann" not in pickle.dumps(request.send())
+    assert "hunter2" not in repr(request.send())
+    response = request.send()
+    constructed = labkit.ApiResponse(400, False, response.headers, response.body, request.send().excerpt)
+    assert (response, hash(response)) == (constructed, hash(constructed))
 
 
 @pytest.mark.parametrize("path", HUGE)
