@@ -1,8 +1,10 @@
 """Lab 4 finds the parameters of imitated backends, or names those to edit."""
 
 import contextlib
+import json
 from types import SimpleNamespace
 
+import psycopg
 import pytest
 
 import labkit
@@ -102,6 +104,113 @@ def test_api_works_after_the_named_edits_and_with_the_pasted_block(servers, star
     assert ("Warning" in capsys.readouterr().out) == (name == "s17")
 
 
+COURSE = "first_name second_name birthdate:date biography city password"
+NO_KEY = {"key": "", "document": "/openapi.json"}
+
+
+def alter_columns(servers, *changes):
+    for change in changes:
+        servers.primary().sql(f'ALTER TABLE "App"."Users" {change}')
+
+
+def reject_database_errors(backend):
+    """Respond with status 500 to a value that does not fit its column."""
+    register = backend.register
+
+    def register_or_fail(values):
+        try:
+            return register(values)
+        except psycopg.DataError:
+            return 500, "internal error"
+
+    backend.register = register_or_fail
+    return backend
+
+
+@pytest.mark.parametrize(
+    ("fields", "traits", "change"),
+    [
+        (f"{COURSE} gender", "strict-body", ""),
+        (f"{COURSE} gender email:email", "", ""),
+        (f"{COURSE} gender", "strict-body", "RENAME gender TO sex"),
+        (f"{COURSE} gender", "strict-body", "RENAME second_name TO last_name"),
+        (f"{COURSE} age:int", "strict-body", "ALTER age TYPE int USING NULL"),
+        (f"{COURSE} gender country", "strict-body", "ADD is_admin bool, ADD created_at date, ADD rating int"),
+        ("first_name last_name password gender interests", "strict-body", "ADD avatar text"),
+        ("first_name last_name password gender:enum", "", 'ALTER gender TYPE "App".sex USING NULL'),
+        ("firstName last_name password about", "", ""),
+        ("firstName lastName password hobby", "strict-body", 'RENAME "lastName" TO last_name'),
+        (COURSE, "strict-body", "ALTER biography TYPE varchar(10), ALTER city TYPE varchar(3)"),
+    ],
+)
+def test_fields_are_combined_without_a_document(servers, start, fields, traits, change):
+    given = start(backend := reject_database_errors(Backend(fields, traits=traits)))
+    servers.primary().sql("""CREATE TYPE "App".sex AS ENUM ('MALE', 'FEMALE')""")
+    alter_columns(servers, *filter(None, [change]))
+    backend.select = lambda *_: [1]  # The imitation's queries do not follow a renamed column.
+    api = find_api(servers, given | {"login_path": ""})
+    assert all(request.send().ok for request in api.define_writes() * 2)
+    assert {"is_admin", "created_at"}.isdisjoint(api.register_json)
+
+
+@pytest.mark.parametrize(
+    ("needed", "refused"),
+    [({"gender", "team"}, {"referrer"}), ({"team"}, {"referrer", "city"}), ({"gender", "city"}, {"referrer", "team"})],
+)
+def test_documented_optional_fields_are_combined(servers, start, needed, refused):
+    backend = Backend("first_name last_name password gender? city? team? referrer?", document="/openapi.json")
+    register = backend.register
+    backend.register = lambda body: register(body) if needed <= body.keys() and not refused & body.keys() else (400, "")
+    assert needed <= find_api(servers, start(backend)).register_json.keys()
+
+
+@pytest.mark.parametrize(
+    ("backend", "change", "field", "value"),
+    [
+        (Backend("name surname city password", **NO_KEY), "", "surname", "U{n}"),
+        (Backend("name surname:max12 city password", **NO_KEY), "", "surname", "U{n11}"),
+        (Backend("name surname city password", **NO_KEY), "ALTER surname TYPE varchar(10)", "surname", "U{n9}"),
+        (Backend("name surname city password", **NO_KEY), "ALTER surname TYPE varchar(8)", "name", "U{n}"),
+        (Backend("name:letters surname:letters city password", **NO_KEY), "", "city", "U{n}"),
+        (Backend("name:letters surname:letters city? password", **NO_KEY), "", "city", "U{n}"),
+        (Backend("name surname gender password", key=""), "", "surname", "U{n}"),
+        (Backend("name surname:max12 password", key=""), "", "surname", "U{n8}"),
+    ],
+)
+def test_sent_field_is_made_unique_if_no_key_is_returned(servers, start, backend, change, field, value):
+    given = start(reject_database_errors(backend))
+    alter_columns(servers, *filter(None, [change]))
+    api = find_api(servers, given)
+    assert (api.sent_key_field, api.key_column, api.register_json[field]) == (field, field, value)
+    run = labkit.load_test(servers, api.define_writes(), vus=1, duration_s=0.5, warmup_s=0)
+    audit = labkit.audit(run, on=servers.primary(), table=api.table, column=api.key_column)
+    assert audit.acknowledged > 0
+    assert audit.lost == 0
+
+
+def test_given_parameters_decide_which_field_is_made_unique(servers, start):
+    given = start(Backend("name surname city password", **NO_KEY))
+    assert find_api(servers, given | {"sent_key_field": "city"}).register_json["city"] == "U{n}"
+    with pytest.raises(labkit.BadInput, match="sent_key_field"):
+        find_api(servers, given | {"register_json": dict.fromkeys(["name", "surname", "city", "password"], "Ann")})
+
+
+def test_missing_key_is_reported_with_the_accepted_body_if_no_field_takes_digits(servers, start):
+    with pytest.raises(labkit.BadInput, match="sent_key_field") as raised:
+        find_api(servers, start(Backend("name:letters surname:letters password", **NO_KEY)))
+    (problem,) = raised.value.problems
+    assert '"surname":"Labkit"' in problem
+
+
+@pytest.mark.parametrize("status", [401, 404, 429])
+def test_other_fields_are_not_tried_if_the_fields_are_not_the_problem(servers, start, status):
+    backend, bodies = Backend(f"{COURSE} gender"), []
+    backend.register = lambda body: bodies.append(json.dumps(body)) or (status, "")
+    with pytest.raises(labkit.BadInput, match=f"status {status}"):
+        find_api(servers, start(backend))
+    assert not any("gender" in body and "biography" in body for body in bodies)
+
+
 def test_given_values_keep_their_meaning_and_their_secrets(servers, start):
     given = start(Backend(auth="bearer"))
     servers.primary().sql("""UPDATE "App"."Users" SET password = '{hunter2}' || id""")
@@ -136,6 +245,18 @@ def test_recursive_swagger_2_schema_gives_a_body_without_an_id():
 def test_document_without_the_routes_is_skipped(path, root_routes):
     pages = {"/openapi.json": root_routes, path: {"/signup": {"post": {}}, "/users/{id}": {"get": {}}}}
     with serve(lambda _, target, *__: (200, {"paths": pages[target]}) if target in pages else (404, "")) as url:
+        assert fetch_routes(labkit.http(url))["get"].document_path == path
+
+
+@pytest.mark.parametrize("path", ["/api/schema/", "/api/v1/schema/", "/api/doc.json"])
+def test_document_is_requested_as_json(path):
+    def respond(_method, target, headers, _body):
+        if target != path:
+            return 404, ""
+        document = {"paths": {"/api/signup/": {"post": {}}, "/api/users/{id}/": {"get": {}}}}
+        return 200, document if headers["Accept"].startswith("application/json") else "openapi: 3.0.3"
+
+    with serve(respond) as url:
         assert fetch_routes(labkit.http(url))["get"].document_path == path
 
 

@@ -29,7 +29,11 @@ _DOCUMENTS = (
     *("-json", "/api-json", "/docs-json", "/doc-json", "/swagger-json", "/api-docs-json", "/openapi-json"),
     *("/swagger/v1/swagger.json", "/docs/v1/swagger.json", "/openapi/v1.json"),  # ASP.NET
     *("/swagger/doc.json", "/swagger.json"),
+    "/schema/",  # drf-spectacular, as in /api/schema/
+    "/doc.json",  # NelmioApiDocBundle, as in /api/doc.json
 )
+# drf-spectacular serves YAML unless the request prefers JSON.
+_ACCEPT_JSON = {"Accept": "application/json, application/vnd.oai.openapi+json, */*;q=0.1"}
 _ROUTES = {  # the method, and the ends of likely paths, best first
     "register": ("post", "user/register", "(register|registration|signup)(/?user)?", f"{USERS}(/create)?|createuser"),
     "login": ("post", "login|signin", "(access)?token|auth(enticate)?|sessions?"),
@@ -111,7 +115,7 @@ def read_example(node: dict[str, Any]) -> Any:
 
 def _fetch_document_routes(api: HttpApi, path: str) -> dict[str, Route]:
     with contextlib.suppress(ValueError, LookupError, TypeError, AttributeError):  # not a valid document
-        document = probe(api.get(path)).json()
+        document = probe(api.get(path, headers=_ACCEPT_JSON)).json()
         return {role: replace(route, document_path=path) for role in _ROUTES if (route := _find_route(document, role))}
     return {}
 

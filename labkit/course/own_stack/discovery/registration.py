@@ -5,24 +5,25 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from labkit.clusters import sql
 from labkit.course.own_stack.discovery.backend_api import encode_fields
 from labkit.course.own_stack.discovery.credentials import find_login
-from labkit.course.own_stack.discovery.openapi import FIRST_NAME, LAST_NAME, LOGIN_NAME, PASSWORD, Encoding, match_names
+from labkit.course.own_stack.discovery.openapi import LOGIN_NAME, PASSWORD, Encoding, match_names
+from labkit.course.own_stack.discovery.registration_bodies import RegistrationBodies
 from labkit.course.own_stack.discovery.rejected_requests import UNAUTHORIZED, get_status
-from labkit.course.own_stack.discovery.sample_values import make_value
 from labkit.course.own_stack.discovery.state import Discovery, list_body_fields
-from labkit.errors import BadInput
+from labkit.course.own_stack.discovery.user_table import UserTable
+from labkit.errors import BadInput, LabkitError
 from labkit.kit import key_lookup
 from labkit.kit.http_api import ApiResponse, HttpApi, Rejected, http, send_once
 from labkit.loadgen.http_api.templates import TemplateCompiler
 from labkit.loadgen.http_api.workload import choose_first_unique_number
 from labkit.results.key_log import WHOLE_BODY, find_field, read_response_key
 
-_SHORT_BODY = {"first_name": "{first}", "second_name": "{last}{n}", "password": "secret"}
-_COURSE_FIELDS = ("first_name", "second_name", "birthdate", "biography", "city", "password")
+_NO_ROUTE = (404, 405)
 _RETURNED_KEY = ".*id|key|data|result|user|value"
 _REGISTER_ATTEMPTS = 20  # for a backend that adds the row, and then misses it on a lagging replica
 
@@ -37,47 +38,83 @@ class _Registration(NamedTuple):
         return read_response_key(self.response.body, field) if field else read_response_key(self.sent_json, sent_field)
 
 
+class _RowAddedError(Rejected):
+    """The backend adds the row, and yet responds with an error."""
+
+
 def find_registration(discovery: Discovery) -> None:
-    """Find a body that is accepted twice, because an empty unique field is accepted once."""
-    api, route = discovery.api, discovery.get_route("register")
-    encodings: list[Encoding] = [route.encoding, "json"] if route.fields else [route.encoding, "json", "form"]
+    """Find a body that the backend accepts, and whose row the lab can find by a returned or a sent key."""
+    api, bodies = discovery.api, RegistrationBodies(discovery)
     (first_xid,) = sql.fetch_row(discovery.connection, "SELECT txid_snapshot_xmin(txid_current_snapshot())")
-    session = http(api.url)
-    for encoding, body in itertools.product(dict.fromkeys(encodings), _list_bodies(discovery)):
-        api.register_encoding, api.register_json = encoding, body
+    registrar = _Registrar(discovery)
+    registrations = _try_usual_bodies(registrar, bodies) or _try_other_fields(registrar, bodies)
+    if not registrations or _find_key(discovery, registrations, first_xid):
+        return
+    accepted_body = api.register_json
+    for body in bodies.list_with_unique_field(accepted_body):
+        with contextlib.suppress(LabkitError):
+            if _find_key(discovery, registrar.register_twice(api.register_encoding, body), first_xid):
+                return
+    api.register_json = accepted_body
+    discovery.key_problems.append(_describe_missing_key(discovery.table, registrations[0].response))
+
+
+class _Registrar:
+    """Sends registrations, and logs in if the backend demands it."""
+
+    def __init__(self, discovery: Discovery) -> None:
+        self.discovery, self._session = discovery, http(discovery.api.url)
+
+    def combine_with_encodings(self, bodies: list[Any]) -> Iterable[tuple[Encoding, Any]]:
+        route = self.discovery.get_route("register")
+        encodings: list[Encoding] = [route.encoding, "json"] if route.fields else [route.encoding, "json", "form"]
+        return itertools.product(dict.fromkeys(encodings), bodies)
+
+    def register_twice(self, encoding: Encoding, body: Any) -> list[_Registration]:
+        """Register two users, because an empty unique field is accepted once. Raises Rejected."""
+        discovery = self.discovery
+        discovery.api.register_encoding, discovery.api.register_json = encoding, body
+        try:
+            first = _register(discovery, self._session)
+        except Rejected as error:
+            if get_status(error) not in UNAUTHORIZED:
+                raise
+            self._session = find_login(discovery)
+            first = _register(discovery, self._session)
+        return [first, _register(discovery, self._session)]
+
+
+def _try_usual_bodies(registrar: _Registrar, bodies: RegistrationBodies) -> list[_Registration]:
+    """Return two registrations with the first usual body that is accepted, or record the first error."""
+    discovery = registrar.discovery
+    for encoding, body in registrar.combine_with_encodings(bodies.list_usual()):
         with discovery.attempt("register"):
-            try:
-                first = _register(discovery, session)
-            except Rejected as error:
-                if get_status(error) not in UNAUTHORIZED:
-                    raise
-                session = find_login(discovery)
-                first = _register(discovery, session)
-            _find_key(discovery, [first, _register(discovery, session)], first_xid)
-            return
-        if get_status(discovery.failures["register"]) in (404, 405):
-            return
+            return registrar.register_twice(encoding, body)
+        if get_status(discovery.failures["register"]) in _NO_ROUTE:
+            break
+    return []
 
 
-def _list_bodies(discovery: Discovery) -> list[Any]:
-    """List the values of `register_json` to try: from the document, or else from the course and the table."""
-    table, route = discovery.table, discovery.get_route("register")
-    logins = match_names(LOGIN_NAME, table.columns)
-    fits_short_body = set(logins).isdisjoint(table.unique)
-    if route.fields:
-        bodies = [
-            make_value(route.schema, with_optional=optional, unique_columns=table.unique, generate_password=generate)
-            for generate in (False, True)
-            for optional in (False, True)
-        ]
-        bodies += json.loads(json.dumps(bodies).replace('T00:00:00"', 'T00:00:00Z"'))
-        fits_short_body &= {*route.schema.get("required", ())} <= _SHORT_BODY.keys() <= route.fields.keys()
-    else:
-        columns = match_names(f"{FIRST_NAME}|{LAST_NAME}|birth(day|date)|gender|sex|city", table.columns)
-        field_lists = [(*_COURSE_FIELDS, *logins), _COURSE_FIELDS, (*columns, *logins, "password")]
-        bodies = [{name: make_value({}, name) for name in names} for names in field_lists]
-    bodies.insert(0 if fits_short_body else len(bodies), dict(_SHORT_BODY))
-    return discovery.list_choices("register_json", bodies)
+def _try_other_fields(registrar: _Registrar, bodies: RegistrationBodies) -> list[_Registration]:
+    """Try other combinations of fields, for as long as the fields may be the reason for the rejections."""
+    failures = registrar.discovery.failures
+    error = failures["register"]
+    for encoding, body in registrar.combine_with_encodings(bodies.list_other_combinations()):
+        if not _may_object_to_fields(error):
+            break
+        try:
+            registrations = registrar.register_twice(encoding, body)
+        except LabkitError as latest:
+            error = latest
+        else:
+            del failures["register"]
+            return registrations
+    return []
+
+
+def _may_object_to_fields(error: LabkitError) -> bool:
+    is_rejection = isinstance(error, Rejected) and not isinstance(error, _RowAddedError)
+    return is_rejection and get_status(error) not in (*_NO_ROUTE, *UNAUTHORIZED, 429)
 
 
 def _register(discovery: Discovery, session: HttpApi) -> _Registration:
@@ -94,10 +131,10 @@ def _register(discovery: Discovery, session: HttpApi) -> _Registration:
         if connection.execute(count_sql).fetchone() == count:
             raise Rejected(f"register gets status {response.status}: {response.excerpt}", response)
     advice = "it does add the row; if the backend reads that row from a replica, move the reads to the primary"
-    raise Rejected(f"register gets status {response.status}: {response.excerpt}\n    {advice}", response)
+    raise _RowAddedError(f"register gets status {response.status}: {response.excerpt}\n    {advice}", response)
 
 
-def _find_key(discovery: Discovery, registrations: list[_Registration], first_xid: int) -> None:
+def _find_key(discovery: Discovery, registrations: list[_Registration], first_xid: int) -> bool:
     """Find a field of the responses, or else of the requests, whose values are in two new rows of the table."""
     api, table, (sent_json, response) = discovery.api, discovery.table, registrations[0]
     api.new_user = json.loads(sent_json) if list_body_fields(sent_json) else {}
@@ -113,8 +150,12 @@ def _find_key(discovery: Discovery, registrations: list[_Registration], first_xi
                     discovery.id_column = column
                     discovery.sample_users()
                 api.new_user["id"] = _read_returned_id(response, field) or _fetch_id(discovery, column, keys[0])
-                return
-    discovery.key_problems.append(
+                return True
+    return False
+
+
+def _describe_missing_key(table: UserTable, response: ApiResponse) -> str:
+    return (
         f"register: no new row of {table.name} ({', '.join(table.columns)}) has the registration's key\n"
         f"    sent: {response.request_excerpt}\n    response: {response.excerpt}\n    change table, key_column or "
         "key_field; if the response has no key, set sent_key_field to a field of register_json that has {n}"

@@ -14,6 +14,8 @@ from labkit.results.key_log import find_field
 _MIN_DIGITS = 8
 _PASSWORD_LENGTH = 16
 _MAX_LENGTH = 1000
+COLUMN_LENGTH = "x-column-length"
+"""The key of a schema for the n of its column's varchar(n). Unlike `maxLength`, the backend may accept less."""
 _EMAIL, _PHONE = ".*mail.*", "(tele|mobile)?phone(number)?|mobile"
 # The biography identifies the row if the backend has no login name and returns no key.
 _IDENTIFYING_TEXT = "username|login|nick(name)?|bio(graphy)?|about"
@@ -58,6 +60,18 @@ def make_value(
     return _make_constant(schema, name) if documented is None else documented
 
 
+def list_numbered_texts(schema: dict[str, Any], name: str) -> list[str]:
+    """List values that make a field unique, the longer first. A field with a format or too little room has none."""
+    has_format = _is_labelled("|".join((PASSWORD, _EMAIL, _PHONE, *_SAMPLE_TEXTS)), schema, name)
+    if has_format or not _is_free_text(schema) or _read_max_length(schema) <= _MIN_DIGITS:
+        return []
+    return [_fit_number("U", "", schema, length) for length in (_MAX_LENGTH, 0)]
+
+
+def _read_max_length(schema: dict[str, Any]) -> int:
+    return int(min(schema.get("maxLength", _MAX_LENGTH), schema.get(COLUMN_LENGTH, _MAX_LENGTH)))
+
+
 def _select_fields(schema: dict[str, Any], with_optional: bool) -> dict[str, dict[str, Any]]:
     """Return the schemas of the fields to send, each with its part of the whole object's example."""
     fields, example = schema["properties"], read_example(schema)
@@ -91,7 +105,7 @@ def _make_unique_text(schema: dict[str, Any], name: str, unique_columns: Collect
     if _is_labelled(_EMAIL, schema, name):
         return _fit_number("u", "@example.com", schema, length)
     if _is_labelled(_PHONE, schema, name):
-        phone = re.sub(r"[^+\d]", "", example) or "+15555550100"[: schema.get("maxLength")]
+        phone = re.sub(r"[^+\d]", "", example) or "+15555550100"[: _read_max_length(schema)]
         return _fit_number(phone[:-_MIN_DIGITS], "", schema, len(phone))  # keeps the country code
     has_unique_column = match_names(re.escape(re.sub("[_-]", "", name)), unique_columns)
     may_refuse_digits = _is_labelled("|".join((FIRST_NAME, LAST_NAME, *_SAMPLE_TEXTS)), schema, name)
@@ -103,7 +117,7 @@ def _make_unique_text(schema: dict[str, Any], name: str, unique_columns: Collect
 def _fit_number(prefix: str, suffix: str, schema: dict[str, Any], preferred_length: int) -> str:
     """Put `{n}` or a shorter placeholder between two texts, within `minLength` and `maxLength`."""
     fixed, min_length = len(prefix + suffix), min(schema.get("minLength", 0), _MAX_LENGTH)
-    length = min(max(preferred_length, min_length, fixed + _MIN_DIGITS), schema.get("maxLength", _MAX_LENGTH))
+    length = min(max(preferred_length, min_length, fixed + _MIN_DIGITS), _read_max_length(schema))
     digits = min(max(int(length) - fixed, 1), UNIQUE_NUMBER_DIGITS)
     placeholder = "{n}" if digits == UNIQUE_NUMBER_DIGITS else f"{{n{digits}}}"
     return prefix + placeholder + "a" * int(min_length - fixed - digits) + suffix
@@ -122,4 +136,4 @@ def _make_constant(schema: dict[str, Any], name: str) -> Any:
     if "object" in kind:
         return {}
     text = next((text for pattern, text in _SAMPLE_TEXTS.items() if _is_labelled(pattern, schema, name)), "Labkit")
-    return text.ljust(min(schema.get("minLength", 0), _MAX_LENGTH), "a")[: schema.get("maxLength")]
+    return text.ljust(min(schema.get("minLength", 0), _MAX_LENGTH), "a")[: _read_max_length(schema)]

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from labkit.clusters.sql import Connection
 from labkit.course.own_stack.discovery.openapi import FIRST_NAME, LAST_NAME, PASSWORD, USERS, match_names
+from labkit.course.own_stack.discovery.sample_values import COLUMN_LENGTH
 from labkit.errors import BadInput
 
 _TABLES_SQL = """
@@ -17,6 +18,37 @@ JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
 LEFT JOIN pg_index ON indrelid = c.oid AND indkey[0] = attnum AND indisunique
 WHERE relkind IN ('r', 'p') AND nspname !~ '^(pg_|information_schema)'
 GROUP BY c.oid, 2, 3, relispartition ORDER BY relispartition, pg_table_is_visible(c.oid) DESC, reltuples DESC, 2"""
+_COLUMNS_SQL = """
+SELECT attname, typname, typcategory::text, attnotnull, atthasdef OR attidentity <> '',
+    CASE WHEN typcategory = 'S' THEN nullif(greatest(atttypmod, typtypmod), -1) - 4 END,
+    ARRAY(SELECT enumlabel::text FROM pg_enum WHERE enumtypid = atttypid ORDER BY enumsortorder)
+FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+WHERE attrelid = %s::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
+_JSON_TYPES = {"A": "array", "B": "boolean", "N": "integer"}  # by pg_type.typcategory
+_FORMATS = {"date": "date", "timestamp": "date-time", "timestamptz": "date-time", "uuid": "uuid"}
+
+
+class Column(NamedTuple):
+    """A column as pg_attribute describes it. `max_length` is the n of varchar(n), and `labels` are an enum's."""
+
+    name: str
+    type_name: str
+    type_category: str
+    is_not_null: bool
+    has_default: bool
+    max_length: int | None
+    labels: list[str]
+
+    @property
+    def length_schema(self) -> dict[str, Any]:
+        """The part of `schema` that holds whichever type the backend's API gives the field."""
+        return {COLUMN_LENGTH: self.max_length} if self.max_length else {}
+
+    @property
+    def schema(self) -> dict[str, Any]:
+        """The OpenAPI schema of a field that the backend stores unchanged in this column."""
+        schema = {"type": _JSON_TYPES.get(self.type_category, "string"), "format": _FORMATS.get(self.type_name)}
+        return schema | self.length_schema | ({"enum": self.labels} if self.labels else {})
 
 
 class UserTable(NamedTuple):
@@ -48,6 +80,11 @@ class UserTable(NamedTuple):
             f"FROM ((TABLE {self.name} LIMIT 1) UNION ALL ({source} ORDER BY random() LIMIT 9999)) AS sample "
             f"WHERE {first} <> '' AND {last} <> ''"
         )
+
+
+def fetch_columns(connection: Connection, table: UserTable) -> dict[str, Column]:
+    """Return a table's columns from pg_attribute, by name."""
+    return {row[0]: Column(*row) for row in connection.execute(_COLUMNS_SQL, [table.name])}
 
 
 def find_user_table(connection: Connection, name: str | None) -> UserTable:
