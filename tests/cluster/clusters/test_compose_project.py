@@ -16,8 +16,10 @@ from fixtures.optional_programs import needs
 
 import labkit
 from labkit.analysis.frames.operation_effects import list_operation_effects
+from labkit.clusters.providers.compose import saved_settings
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.waiting import wait_until
+from labkit.course.own_stack.discovery import api_discovery
 from labkit.errors import BadInput, ClusterError, Declined
 from labkit.results.schema.events import UserOperation
 
@@ -177,6 +179,33 @@ def test_next_call_shows_and_undoes_a_freeze_and_a_cpu_limit(
     again.node("dbSlave2").limit_cpu(None)
     assert inspect(project, "db-slave1")["State"]["Status"] == "running"
     assert inspect(project, "dbSlave2")["HostConfig"]["NanoCpus"] == 900_000_000, "the user's own limit"
+
+
+def test_a_labs_quota_is_undone_after_an_interrupt_and_after_a_killed_kernel(stack, project, monkeypatch):
+    def read_limits():
+        return [inspect(project, name)["HostConfig"]["NanoCpus"] / 1e9 for name in NODES]
+
+    def list_limited_nodes():
+        return {row.node for row in stack.check().itertuples() if "limit_cpu(None)" in row.remedy}
+
+    subprocess.run(["docker", "update", "--cpus=0.9", project.container("dbSlave2")], check=True)
+    stack.node("db-slave1").limit_cpu(0.7)
+    own_limits = [os.cpu_count(), 0.7, 0.9]
+    with pytest.raises(KeyboardInterrupt), saved_settings.limit_all_nodes(stack, 0.5):
+        raise KeyboardInterrupt
+    assert read_limits() == own_limits
+
+    program = f"""
+import os, labkit
+from labkit.clusters.providers.compose import saved_settings
+with saved_settings.limit_all_nodes(labkit.compose({project.name!r}), 0.5):
+    os._exit(0)"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=READY_S)
+    assert (read_limits(), list_limited_nodes()) == ([0.5] * 3, set(NODES))
+    monkeypatch.setattr(api_discovery, "find_api", lambda *_: "")  # this project has no backend
+    labkit.StackLab(project.name, None, "keep", allow_undo=False, example="").find_backend(stack, {"repeats": 1})
+    assert (read_limits(), list_limited_nodes()) == (own_limits, {"db-slave1"})
+    stack.node("db-slave1").limit_cpu(None)
 
 
 def test_load_records_usage_and_operations_across_a_restart_of_the_primary(

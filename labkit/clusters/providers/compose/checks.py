@@ -63,6 +63,7 @@ def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list
         try:
             found += find_mount_problems(control)
             found += find_auto_removal(control)
+            found += _find_cpu_limit(control)
             if roles[node] is None:
                 found.append(_describe_unresponsive(node, has_primary=not is_managed and "primary" in roles.values()))
             elif not is_managed:
@@ -107,6 +108,12 @@ def _find_low_file_limit(name: str, container: Container) -> Problem | None:
         recreation = f"docker compose up -d --no-deps {container.labels[SERVICE_LABEL]}"
         remedy = f"add `ulimits: {{nofile: {_ADVISED_OPEN_FILES}}}` to the service, and run `{recreation}`"
     return Problem(name, f"its limit on open files is {limit:,}, which is too low if it serves 1,000 users", remedy)
+
+
+def _find_cpu_limit(control: ServerControlWithFiles) -> Iterator[Problem]:
+    if control.is_limited_by_labkit() and (cpus := control.cpu_limit()):
+        remedy = f"call `.node({control.name!r}).limit_cpu(None)`"
+        yield Problem(control.name, f"labkit has limited it to {cpus:g} CPU", remedy)
 
 
 def _find_dropped_image(control: ServerControlWithFiles) -> Iterator[Problem]:

@@ -114,6 +114,16 @@ class StackRecords:
         else:
             self._get_path("settings").unlink(missing_ok=True)
 
+    def read_cpu_limits(self) -> dict[str, float | None]:
+        """Return the argument of `limit_cpu` that restores each node which a lab has limited."""
+        return dict(self._read("cpus") or {})
+
+    def write_cpu_limits(self, limits: dict[str, float | None]) -> None:
+        if limits:
+            self._write("cpus", limits)
+        else:
+            self._get_path("cpus").unlink(missing_ok=True)
+
     def read_members(self) -> list[str]:
         return list(self._read("members") or ())
 

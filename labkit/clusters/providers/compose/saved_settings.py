@@ -1,13 +1,18 @@
-"""Saves the settings that `synchronous()` changes on a Compose project, and restores them, also in another process."""
+"""Saves the replication settings and CPU limits of a Compose project, and restores them, also in another process."""
 
 from __future__ import annotations
 
+import contextlib
 import time
+from collections.abc import Iterator
 
+from labkit._internal import interrupts
+from labkit._internal.progress import print_notice
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.compose.replication import get_control
+from labkit.errors import ClusterError
 
 _NAMES = ["synchronous_standby_names", "synchronous_commit"]
 _QUERY = """SELECT lower(name), setting FROM pg_file_settings
@@ -41,3 +46,34 @@ def restore_replication_settings(stack: Cluster) -> bool:
 def _read_auto_conf(node: Node) -> dict[str, str | None]:
     with node.own_session() as connection:
         return dict.fromkeys(_NAMES) | dict(connection.execute(_QUERY, [_NAMES]))
+
+
+@contextlib.contextmanager
+def limit_all_nodes(stack: Cluster, cpus: float) -> Iterator[None]:
+    """Give each node the same CPU limit during the with-block. Raises ClusterError, after restoring the limits."""
+    controls = [get_control(node) for node in stack.nodes]
+    records = StackRecords.of(controls[0])
+    # None restores the container's own limit. One that the user has set with `limit_cpu` is set again.
+    current = {each.name: each.cpu_limit() if each.is_limited_by_labkit() else None for each in controls}
+    records.write_cpu_limits(current | records.read_cpu_limits())
+    try:
+        for node in stack.nodes:
+            node.limit_cpu(cpus)
+        yield
+    finally:
+        with interrupts.defer_interrupts():
+            restore_cpu_limits(stack)
+
+
+def restore_cpu_limits(stack: Cluster) -> None:
+    """Undo `limit_all_nodes`. A node that cannot be restored gets a warning, and is left to the next call."""
+    records = StackRecords.of(get_control(stack.nodes[0]))
+    pending = records.read_cpu_limits()
+    for node in [node for node in stack.nodes if node.name in pending]:
+        try:
+            node.limit_cpu(pending[node.name])
+        except ClusterError as error:
+            print_notice(f"Warning: {node.name} may still have the lab's CPU quota: {error.reason}.")
+        else:
+            del pending[node.name]
+    records.write_cpu_limits(pending)
