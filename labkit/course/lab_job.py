@@ -108,7 +108,8 @@ class LabJob:
             reserved.release()
         if self._fail_if != "never":
             for run in notebook_runs.open_runs(notebook_runs.list_finished_runs()[self._earlier_runs :]):
-                catalogue.verdicts(run, self._fail_if)
+                if run.label not in notebook_runs.LABELS_WITHOUT_VERDICT:
+                    catalogue.verdicts(run, self._fail_if)
 
 
 class _Reservation:

@@ -18,6 +18,7 @@ from labkit._internal.names import PRIMARY_ONLY, REPLICAS, Policy
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import OfferedProviderName
+from labkit.course.own_stack.capacity import MAX_AUTO_USERS
 from labkit.course.own_stack.example_stack import DEFAULT_URL
 from labkit.course.own_stack.lab_project import find_mode_and_consent_problems
 from labkit.errors import BadInput, LabkitError
@@ -59,7 +60,7 @@ class LabParameters(Parameters):
         if problems:
             raise BadInput(problems)
         for name, value in values.items():
-            parsed = getattr(parameters, name)
+            parsed = AUTO if parameters.is_automatic(name) else getattr(parameters, name)
             is_text = isinstance(value, str) or isinstance(parsed, str)  # `-p cluster_name 10` passes a number
             if (value is None and name not in cls.passed_on_if_none) or (value is not None and is_text):
                 namespace[name] = int(parsed) if isinstance(parsed, float) and parsed.is_integer() else parsed
@@ -175,6 +176,7 @@ class OwnExperimentLab(_LabThatKills):
 
 
 class OwnStackLab(LabParameters):
+    accepts_auto = ("vus",)
     passed_on_if_none = ("writers", "url")
     unchecked = (
         *("database", "table", "key_column", "users_sql", "login_path", "token_field", "get_path", "search_path"),
@@ -204,6 +206,17 @@ class OwnStackLab(LabParameters):
     allow_undo: Any = False
     check_reads: bool = True
     allow_overload: bool = False
+    allow_quota: bool = False
+
+    def choose_automatic_value(self, name: str) -> int:
+        del name
+        return MAX_AUTO_USERS  # only for the checks; the lab chooses once it has probed the backend
+
+    @classmethod
+    def label_variables(cls, namespace: Mapping[str, Any]) -> dict[str, Any]:
+        if namespace.get("vus") == AUTO:
+            namespace = {**namespace, "vus": "chosen by the lab; see the finding"}
+        return super().label_variables(namespace)
 
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts() + find_mode_and_consent_problems(self.mode, self.allow_undo)

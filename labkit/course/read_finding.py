@@ -103,8 +103,15 @@ def chart_loads(loads_by_query: Mapping[str, Sequence[ComparedLoad]]) -> Chart:
     )
 
 
+def is_valid(load: ComparedLoad) -> bool:
+    """Return whether all runs of a load are valid. A finding gives no change for any other load."""
+    return not any(run.answer.problems for run in load.runs)
+
+
 def _build_bar(label: str, tone: Tone, baseline: ComparedLoad, load: ComparedLoad, metric: str) -> Bar:
-    if load is baseline or not baseline.request_figures[metric] > 0:
+    if not is_valid(load):
+        return Bar(f"{label} (not valid)", load.request_figures[metric], tone=tone)
+    if load is baseline or not is_valid(baseline) or not baseline.request_figures[metric] > 0:
         return Bar(label, load.request_figures[metric], tone=tone)
     change = estimate_change(baseline, load, metric)
     bar = Bar(label, change.after, small=format_relative_change(change.relative), tone=tone)

@@ -84,7 +84,7 @@ def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     used = {node.id for node in ast.walk(code) if isinstance(node, ast.Name)}
     assert {OWN_STACK: "project", BY_HAND: "rate"}.get(lab, "provider") in declared
     if lab == OWN_STACK:  # `lab.find_backend` reads these from globals()
-        used = used - {"globals"} | {*API_PARAMETERS, "move_reads_back", "check_reads", "allow_overload"}
+        used = used - {"globals"} | {*API_PARAMETERS, "move_reads_back", "check_reads", "allow_overload", "allow_quota"}
         assert max(len(cell.source.splitlines()) for cell in cells) <= 15
     assert declared <= used
     for call in (node for node in ast.walk(code) if isinstance(node, ast.Call)):
@@ -195,6 +195,9 @@ assert set(cpu.index) == {"backend", "db-primary", "db-replica-1", "db-replica-2
 assert scans["before"].idxmax() == scans["after"].idxmin() == "db-primary", scans
 assert cpu.drop("backend").iloc[:, 0].idxmax() == cpu.drop("backend").iloc[:, 1].idxmin() == "db-primary", cpu
 assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
+quota_runs = lab._open_quota_pair(reads)
+assert len(quota_runs) == 2 and len({run.parameters["vus"] for run in quota_runs.values()}) == 1, quota_runs
+assert "quota of" in labkit.frames.saturation(quota_runs).text[0], labkit.frames.saturation(quota_runs).text[0]
 """
     project, notebook = f"lab-4-test-{os.getpid()}", nbformat.read(OWN_STACK, as_version=4)
     for cell in notebook.cells:  # leave alone an example that the developer has running

@@ -5,12 +5,15 @@ In a closed loop, the mean latency is the number of users divided by the through
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from labkit.course.own_stack.probe import measure_throughput
 from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.http_api import ApiRequest
 from labkit.results.store import Run
 
 TIMEOUT_S: float = LoadTestOptions.model_fields["timeout_s"].default
+MAX_AUTO_USERS = 1000
 _MAX_LATENCY_S = 0.9 * TIMEOUT_S  # some requests take longer than the mean
 _PROBE_USERS = (4, 16, 64, 256)
 _PROBE_S = 1.0
@@ -24,15 +27,22 @@ def warm_up(request: ApiRequest, vus: int, duration_s: float) -> None:
     measure_throughput(request, min(vus, _WARM_UP_USERS), _choose_settling_s(duration_s))
 
 
-def find_insufficient_capacity(request: ApiRequest, vus: int) -> float | None:
-    """Return the requests/s at which the backend saturates, if `vus` users would then time out; otherwise None.
+def choose_users(requests: Sequence[ApiRequest], duration_s: float) -> int:
+    """Probe the backend, and return the users for `vus = "auto"`: the course's 1,000, or as many as each query fits."""
+    max_latency_s = _choose_settling_s(duration_s)
+    rates = [find_insufficient_capacity(request, MAX_AUTO_USERS, max_latency_s) for request in requests]
+    return min((suggest_users(rate, duration_s) for rate in rates if rate is not None), default=MAX_AUTO_USERS)
+
+
+def find_insufficient_capacity(request: ApiRequest, vus: int, max_latency_s: float = _MAX_LATENCY_S) -> float | None:
+    """Return the requests/s at which the backend saturates, if `vus` users would then wait too long; otherwise None.
 
     A low throughput with few users may come from latency alone, so the probe adds users while the throughput grows.
     """
     previous = 0.0
     for users in _PROBE_USERS:
         throughput = measure_throughput(request, min(users, vus), _PROBE_S)
-        if throughput * _MAX_LATENCY_S >= vus:
+        if throughput * max_latency_s >= vus:
             return None
         if users >= vus or throughput <= _MIN_GROWTH * previous:
             return max(throughput, previous)

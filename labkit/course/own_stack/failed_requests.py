@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from labkit._internal.number_formatting import (
     format_number,
@@ -59,35 +60,41 @@ def _describe_token_expiry(run: Run, unauthorized: int) -> str:
     return f"the token probably expired, about {age_at_start_s + last_success_s:.0f} s after the login"
 
 
-def predict_overload(requests: Sequence[ApiRequest], vus: int, duration_s: float) -> Declined | None:
-    """Probe each request. If one would time out with `vus` users, return an error that names a number that fits."""
+@dataclass(frozen=True)
+class Overload:
+    """The evidence that a backend cannot serve the lab's users, and the number of `users` to try instead."""
+
+    reason: str
+    users: int
+
+    def to_error(self, prefix: str = "") -> Declined:
+        advice = f"set vus = {self.users}, and run all cells again with the reads on the primary"
+        remedies = [make_text_remedy(advice), *([_ALLOW_OVERLOAD] if is_interactive_notebook() else [])]
+        return Declined(prefix + self.reason, remedy=remedies)
+
+
+def predict_overload(requests: Sequence[ApiRequest], vus: int, duration_s: float) -> Overload | None:
+    """Probe each request, and return an Overload if one would time out with `vus` users."""
     rates = {request.name: capacity.find_insufficient_capacity(request, vus) for request in requests}
     too_low = {name: rate for name, rate in rates.items() if rate is not None}
     if not too_low:
         return None
     served = join_with_and([f"{format_number(rate, 2)} requests/s of {name}" for name, rate in too_low.items()])
     reason = f"the backend serves about {served}, so {vus:,} users would reach the timeout of {capacity.TIMEOUT_S:g} s"
-    return _advise_fewer_users(reason, capacity.suggest_users(min(too_low.values()), duration_s))
+    return Overload(reason, capacity.suggest_users(min(too_low.values()), duration_s))
 
 
-def find_overload(runs: Mapping[str, Run]) -> Declined | None:
-    """If over 1 % of a named read load failed, return an error that names a number of users to try."""
+def find_overload(runs: Mapping[str, Run]) -> Overload | None:
+    """Return an Overload if over 1 % of a named read load failed."""
     shares = {name: _compute_failed_share(run) for name, run in runs.items()}
     failed = {name: share for name, share in shares.items() if share > MAX_ERROR_SHARE}
     if not failed:
         return None
     listed = join_with_and([f"{format_percent(share)} of “{name}”" for name, share in failed.items()])
     users = min(capacity.suggest_fewer_users(runs[name]) for name in failed)
-    return _advise_fewer_users(f"too many reads failed for a valid comparison: {listed}", users)
+    return Overload(f"too many reads failed for a valid comparison: {listed}", users)
 
 
 def _compute_failed_share(run: Run) -> float:
     table = run.table()
     return float(table["errors"].sum() / max(1, table["requests"].sum()))
-
-
-def _advise_fewer_users(reason: str, users: int) -> Declined:
-    remedies = [make_text_remedy(f"set vus = {users}, and run all cells again with the reads on the primary")]
-    if is_interactive_notebook():
-        remedies.append(_ALLOW_OVERLOAD)
-    return Declined(reason, remedy=remedies)

@@ -47,6 +47,8 @@ class LabProject:
         self._omitted_modes: list[str] = []
         self._failover_warning = ""
         self._load_facts: dict[str, Any] = {}
+        self._automatic_users: int | None = None
+        self._advised_users: int | None = None
         self._parameters: Mapping[str, Any] = {}
 
     def start_example(self) -> None:
@@ -92,7 +94,8 @@ class LabProject:
         return mask_secrets(redact_passwords(text))
 
     def _find_api(self, stack: ComposeCluster, parameters: Mapping[str, Any]) -> BackendApi:
-        """Restore the settings that an aborted run left, and find the parameters that are None."""
+        """Restore the settings and CPU limits that an aborted run left, and find the parameters that are None."""
+        saved_settings.restore_cpu_limits(stack)
         saved_settings.restore_replication_settings(stack)
         self._parameters = parameters  # not a copy: the user may set move_reads_back after an error
         self._move_reads_back()

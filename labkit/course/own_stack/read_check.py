@@ -1,4 +1,4 @@
-"""Which nodes serve a backend's read requests, judged from the table scans in pg_stat_user_tables.
+"""Which nodes serve a backend's read requests, and at what cost, judged from PostgreSQL's cumulative statistics.
 
 A busy session reports its scans once a second, and an idle one up to 10 s late. Late scans of other requests can
 therefore fall into two consecutive windows, so a result needs three windows that agree.
@@ -17,7 +17,13 @@ from labkit.clusters.cluster import Cluster
 from labkit.kit.http_api import ApiRequest
 
 _Sessions = dict[str, list[sql.Connection]]
-_SCANS = "SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0)::float8 AS scans FROM pg_stat_user_tables"
+SCANNED_ROWS, SESSIONS = "scanned_rows", "sessions"
+# pg_stat_database has the column `sessions` from PostgreSQL 14.
+_COUNTERS = """
+SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0)::float8, coalesce(sum(seq_tup_read), 0)::float8,
+       (SELECT coalesce((to_jsonb(d) ->> 'sessions')::float8, 0) FROM pg_stat_database d
+        WHERE datname = current_database())
+FROM pg_stat_user_tables"""
 _WINDOW_S, _PAUSE_S = 1.1, 0.02
 _AGREEING_WINDOWS, _MAX_WINDOWS = 3, 11
 _MIN_SCANS = 0.4  # per request; below 1, because a window's last scans are reported in the next one
@@ -25,12 +31,17 @@ _MIN_SCANS = 0.4  # per request; below 1, because a window's last scans are repo
 
 def find_serving_nodes(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataFrame:
     """Send each request alone. Return its scans per request on the `primary` and the `replicas`, and `served_by`."""
+    return measure_requests(stack, requests).drop(columns=[SCANNED_ROWS, SESSIONS])
+
+
+def measure_requests(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataFrame:
+    """Return the table of `find_serving_nodes`, with each request's sequentially scanned rows and new sessions."""
     nodes = {"primary": [stack.primary()], "replicas": stack.replicas()}
     with contextlib.ExitStack() as sessions:  # kept open, because a gap between the windows would skew their counts
         groups = {name: [sessions.enter_context(node.session()) for node in nodes[name]] for name in nodes}
         background = _measure_window(groups)[0]
         for _ in range(_AGREEING_WINDOWS - 1):
-            if background.any():  # late scans of an earlier load are missing from at least one window
+            if background[list(groups)].any():  # late scans of an earlier load are missing from at least one window
                 background = background.clip(upper=_measure_window(groups)[0])
         table = pd.DataFrame({request.name: _measure_request(groups, request, background) for request in requests}).T
     served_by = {name: _name_server(scans) for name, scans in table.iterrows()}
@@ -48,11 +59,11 @@ def _name_server(scans: pd.Series[float]) -> str:
 
 
 def _measure_request(groups: _Sessions, request: ApiRequest, background: pd.Series[float]) -> pd.Series[float]:
-    """Return each group's median scans per request, without the `background` scans per second."""
+    """Return each counter's median increase per request, without its `background` increase per second."""
     windows = []
     for _ in range(_MAX_WINDOWS):
-        scans_per_s, requests_per_s = _measure_window(groups, request)
-        windows.append((scans_per_s - background).clip(lower=0) / requests_per_s)
+        counts_per_s, requests_per_s = _measure_window(groups, request)
+        windows.append((counts_per_s - background).clip(lower=0) / requests_per_s)
         last = windows[-_AGREEING_WINDOWS:]
         if len(last) == _AGREEING_WINDOWS and len(set(map(_name_server, last))) == 1:
             return pd.DataFrame(last).median()
@@ -60,16 +71,21 @@ def _measure_request(groups: _Sessions, request: ApiRequest, background: pd.Seri
 
 
 def _measure_window(groups: _Sessions, request: ApiRequest | None = None) -> tuple[pd.Series[float], float]:
-    """Repeat a request, or send nothing, for one window. Return each group's scans/s, and the requests/s."""
-
-    def count_scans() -> pd.Series[float]:
-        return pd.Series({name: sum(sql.fetch_row(each, _SCANS)[0] for each in groups[name]) for name in groups})
-
-    first, start, sent = count_scans(), time.monotonic(), 0
+    """Repeat a request, or send nothing, for one window. Return the counters' increase per second, and requests/s."""
+    first, start, sent = _read_counters(groups), time.monotonic(), 0
     while time.monotonic() < start + _WINDOW_S:
         if request:
             request.send()
             sent += 1
         time.sleep(_PAUSE_S)
     elapsed_s = time.monotonic() - start
-    return (count_scans() - first) / elapsed_s, sent / elapsed_s
+    return (_read_counters(groups) - first) / elapsed_s, sent / elapsed_s
+
+
+def _read_counters(groups: _Sessions) -> pd.Series[float]:
+    """Return each group's table scans, and the sequentially scanned rows and the sessions of all nodes."""
+    counters = pd.Series(0.0, [*groups, SCANNED_ROWS, SESSIONS])
+    for group, connections in groups.items():
+        for connection in connections:
+            counters[[group, SCANNED_ROWS, SESSIONS]] += list(sql.fetch_row(connection, _COUNTERS))
+    return counters

@@ -20,8 +20,9 @@ from labkit._internal.number_formatting import (
 )
 from labkit.analysis.charts import Chart
 from labkit.analysis.frames.compared_loads import ComparedLoad
+from labkit.analysis.frames.load_usage import list_load_usages
 from labkit.analysis.report.side_by_side_table import format_usage, side_by_side
-from labkit.analysis.summaries.load_comparison import Change, LoadComparison, estimate_change
+from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
 from labkit.course import read_finding
 from labkit.course.own_stack.lab_project import READ_TARGETS, get_primary_name
 from labkit.results.store import Run
@@ -32,10 +33,14 @@ Pair = Mapping[str, Mapping[str, Run]]
 SERVING_SHARE = 0.8  # below 1, because an idle session reports the last scans of an earlier load up to 10 s late
 _FACTS_FIELD = "lab_4"
 _MAX_ROW_CHANGE = 0.01  # the lab's own checks register some users
+_MORE_CONNECTIONS_RATIO, _MORE_CONNECTIONS_COUNT = 1.4, 3  # A pool that grows on demand varies by a few connections.
 
 
 def store_load_facts(run: Run, facts: Mapping[str, Any]) -> None:
-    """Add to run.json what a load test does not record: `rows`, `indexes`, `requests` and `login_ns`."""
+    """Add to run.json what a load test does not record: `rows`, `indexes`, `requests` and `login_ns`.
+
+    The facts `scanned_rows` and `sessions` have each query's figure of `read_check.measure_requests`.
+    """
     fields: Any = {_FACTS_FIELD: dict(facts)}
     run.update(**fields)
 
@@ -111,17 +116,33 @@ class ReadComparison:
 
     def describe_throughput(self) -> str:
         """Describe both queries' throughput in one sentence, and whether its change is significant."""
-        changes = {
-            name: estimate_change(before, after, "requests_per_s") for name, (before, after) in self._loads.items()
-        }
-        described = ", and ".join(itertools.starmap(_describe_change, changes.items()))
+        described = ", and ".join(_describe_change(query, *loads) for query, loads in self._loads.items())
+        valid = [loads for loads in self._loads.values() if all(map(read_finding.is_valid, loads))]
         users = format_quantity(self.pairs[-1]["after"][QUERIES[0]].parameter("vus", int), "user")
         clauses = [f"After the move to the replicas, with {users}, {described}"]
-        if not any(change.interval for change in changes.values()):
+        if valid and not any(estimate_change(before, after, "requests_per_s").interval for before, after in valid):
             clauses.append(f"there is no confidence interval from {format_quantity(len(self.pairs), 'pair')} of loads")
         if self.list_warnings():
             clauses.append("other conditions changed too (see the warnings)")
+        if self.describe_added_connections():
+            clauses.append("the serving nodes also had more connections, so two things changed")
         return "; ".join(clauses) + "."
+
+    def describe_added_connections(self) -> str:
+        """Say so if the replicas had clearly more connections than the primary had before; otherwise return ""."""
+        clauses = []
+        for query, (first, second) in self._loads.items():
+            before = first.read_figure(get_primary_name(first.run), "connections")
+            replicas = {node.name for node in second.run.record.nodes} - {get_primary_name(second.run)}
+            after = sum(second.read_figure(node, "connections") for node in replicas)
+            if after >= _MORE_CONNECTIONS_RATIO * before and after >= before + _MORE_CONNECTIONS_COUNT:
+                clauses.append(f"from {before:.0f} to {after:.0f} with {query}")
+        if not clauses:
+            return ""
+        return (
+            f"The connections to the serving nodes went {', and '.join(clauses)}, so the move changed two things. "
+            "For a fair comparison, divide the primary's pool size among the replicas."
+        )
 
     def describe_primary(self) -> str:
         """Describe the primary's CPU use under each query, and table scans that cast doubt on the move."""
@@ -144,7 +165,19 @@ class ReadComparison:
                 yield f"the {READ_TARGETS[step]} had only {on_target} % of the table scans {step} the move"
 
 
-def _describe_change(name: str, change: Change) -> str:
+def describe_quota_comparison(runs: Mapping[str, Run]) -> str:
+    """Describe the throughput of the loads with a CPU quota, which are given by step."""
+    (group,) = LoadComparison(runs).groups
+    quotas = {list_load_usages(run)[0].quotas.get(get_primary_name(run)) for run in runs.values()} - {None}
+    quota = f"a quota of {quotas.pop():g} CPU" if len(quotas) == 1 else "a CPU quota"
+    users = format_quantity(runs["after"].parameter("vus", int), "user")
+    return f"With {quota} for each node and {users}, {_describe_change(group.name, *group.loads)}."
+
+
+def _describe_change(name: str, before: ComparedLoad, after: ComparedLoad) -> str:
+    if not (read_finding.is_valid(before) and read_finding.is_valid(after)):
+        return f"{name} has no valid comparison"
+    change = estimate_change(before, after, "requests_per_s")
     text = f"{name} went from {format_number(change.before)} to {format_number(change.after)} requests/s"
     if math.isnan(change.relative):
         return text

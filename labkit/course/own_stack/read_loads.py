@@ -7,24 +7,28 @@ import itertools
 import time
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import pandas as pd
 
 from labkit._internal import paths
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import is_interactive_notebook, is_unattended_notebook, print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.cluster import Cluster
-from labkit.course.own_stack import capacity, failed_requests, read_check, read_comparison
+from labkit.course.own_stack import capacity, failed_requests, read_check, read_comparison, request_costs
 from labkit.course.own_stack.discovery import rejected_requests
 from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.discovery.user_table import find_user_table
+from labkit.course.own_stack.failed_requests import Overload
 from labkit.course.own_stack.lab_project import READ_TARGETS, LabProject
 from labkit.course.own_stack.read_comparison import QUERIES, Pair, ReadComparison, get_load_facts
 from labkit.errors import Declined, RunNotFound
 from labkit.experiments import catalogue
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.measuring.notebook_runs import SERIES_NAMES, record_after_cell
+from labkit.kit.parameters.base import AUTO
 from labkit.results import run_labels
 from labkit.results.store import Run, read_run
 
@@ -51,15 +55,28 @@ class ReadLoads(LabProject):
         requests = self.wait_for_backend(api.define_reads)
         if not (is_first_step and self._reuse_loads_without_replicas(stack, requests)):
             self._load_facts = self._read_facts(stack, api)
+            if is_first_step:
+                self._automatic_users = self._advised_users = None
             if step == "after":
                 self._warn_about_changes()
             self.check_reads(stack, requests, step, stop=self._parameters["check_reads"])
+            if is_first_step:
+                for sentence in request_costs.describe_costs({step: self._load_facts}):  # may explain an overload
+                    print_notice(sentence)
             self._warm_up(requests, probe=is_first_step)
             for index in range(len(QUERIES)):
                 # Waiting also lets the backend finish the requests that the previous load has abandoned.
                 yield self.wait_for_backend(lambda: self._log_in(api))[index]
+        with contextlib.suppress(RunNotFound):  # the caller may have skipped a query
+            self._warn_about_overload(self._open_step(step, pair))
         if pair == 1:
             self._unfinished_steps.discard(step)
+
+    def resolve_users(self, vus: int | str) -> int:
+        """Return `vus`, or for "auto" the number that the lab has chosen for the first loads."""
+        if vus != AUTO:
+            return int(vus)
+        return self._automatic_users or self._open_step("before")[QUERIES[0]].parameter("vus", int)
 
     def _move_reads(self, stack: Cluster, step: str) -> None:
         command = self._parameters["move_reads"]
@@ -85,7 +102,7 @@ class ReadLoads(LabProject):
         print_notice(f"The loads before the move ran on {day}, when the stack had no replica.", in_hand_in=True)
         for run in runs:
             record_after_cell(run)
-            self._check_load(run)
+            self.check_requests(run)
         return True
 
     @staticmethod
@@ -107,12 +124,15 @@ class ReadLoads(LabProject):
 
     def _warn_about_changes(self) -> None:
         first = self._open_step("before")[QUERIES[0]]
-        for warning in read_comparison.describe_changed_conditions(first, {**self._parameters, **self._load_facts}):
+        current = {**self._parameters, **self._load_facts, "vus": self.resolve_users(self._parameters["vus"])}
+        for warning in read_comparison.describe_changed_conditions(first, current):
             print_notice(f"Warning: {warning}")
 
     def check_reads(self, stack: Cluster, requests: Sequence[ApiRequest], step: str, *, stop: bool) -> pd.DataFrame:
         """Return the nodes that serve each request. If they are wrong for the step, warn, or `stop` with Declined."""
-        target, table = READ_TARGETS[step], read_check.find_serving_nodes(stack, requests)
+        target, table = READ_TARGETS[step], read_check.measure_requests(stack, requests)
+        for counter in (read_check.SCANNED_ROWS, read_check.SESSIONS):
+            self._load_facts[counter] = table.pop(counter).to_dict()
         if rows := "".join(
             f"\n  - {row.Index}: {row.served_by} (scans per request: primary {row.primary}, replicas {row.replicas})"
             for row in table[table["served_by"] != target].itertuples()
@@ -126,13 +146,27 @@ class ReadLoads(LabProject):
         return table.rename(columns={group: f"scans per request, {group}" for group in READ_TARGETS.values()})
 
     def _warm_up(self, requests: Sequence[ApiRequest], *, probe: bool) -> None:
-        vus, duration_s = int(self._parameters["vus"]), self._parameters["duration_s"]
+        chooses_users, duration_s = probe and self._parameters["vus"] == AUTO, self._parameters["duration_s"]
+        vus = capacity.MAX_AUTO_USERS if chooses_users else self.resolve_users(self._parameters["vus"])
         for request in requests:
             capacity.warm_up(request, vus, duration_s)
-        if probe and (overload := failed_requests.predict_overload(requests, vus, duration_s)):
+        if chooses_users:
+            self._automatic_users = capacity.choose_users(requests, duration_s)
+            print_notice(f"The lab has chosen {format_quantity(self._automatic_users, 'user')} for all read loads.")
+        elif probe and (overload := failed_requests.predict_overload(requests, vus, duration_s)):
             if self._stops_at_overload():
-                raise overload
-            print_notice(f"Warning: {overload}")
+                raise overload.to_error()
+            print_notice(f"Warning: {self._keep_first_advice(overload).to_error()}")
+
+    def _keep_first_advice(self, overload: Overload) -> Overload:
+        """Return an overload with the number of users that the lab has advised first, so that it advises only one."""
+        self._advised_users = self._advised_users or overload.users
+        return replace(overload, users=self._advised_users)
+
+    def _warn_about_overload(self, runs: Mapping[str, Run]) -> None:
+        if overload := failed_requests.find_overload(runs):
+            users = self._keep_first_advice(overload).users
+            print_notice(f"Warning: {overload.reason}. Try vus = {users}, and run all cells again.")
 
     def _stops_at_overload(self) -> bool:
         return is_interactive_notebook() and not self._parameters.get("allow_overload")
@@ -148,17 +182,11 @@ class ReadLoads(LabProject):
         return label
 
     def record_load(self, run: Run) -> None:
-        """Store the conditions of a read load. Raise BadInput if its requests were wrong, and warn of an overload."""
+        """Store the conditions of a read load. Raise BadInput if its requests were wrong."""
         read_comparison.store_load_facts(
             run, self._load_facts | {"login_ns": self._load_facts["login_ns"] - run.epoch_ns}
         )
-        self._check_load(run)
-
-    def _check_load(self, run: Run) -> None:
         self.check_requests(run)
-        if overload := failed_requests.find_overload({run.parameter("workload", str): run}):
-            users = capacity.suggest_fewer_users(run)
-            print_notice(f"Warning: {overload.reason}. Try vus = {users}, and run all cells again.")
 
     def open_comparison(self) -> ReadComparison:
         """Open the newest first pair of loads, and the complete pairs that followed it. Raises RunNotFound."""
@@ -197,7 +225,7 @@ class ReadLoads(LabProject):
         for run in runs.values():
             self.check_requests(run)
         if self._stops_at_overload() and (overload := failed_requests.find_overload(runs)):
-            raise Declined(f"the lab stops before the kill, because {overload.reason}", remedy=overload.remedies)
+            raise self._keep_first_advice(overload).to_error("the lab stops before the kill, because ")
         for run in runs.values():
             catalogue.verdicts(run, self._parameters.get("fail_if", "never"))
 

@@ -1,6 +1,7 @@
-"""`labkit.StackLab`, which lab 4's cells call: the lab's start, and its finding.
+"""`labkit.StackLab`, which lab 4's cells call: the lab's start, its limits, and its finding.
 
-Its other methods are inherited, in the lab's order, from `lab_project`, `read_loads` and `loss_experiments`.
+Its other methods are inherited, in the lab's order, from `lab_project`, `read_loads`, `quota_loads` and
+`loss_experiments`.
 """
 
 from __future__ import annotations
@@ -12,13 +13,17 @@ from labkit._internal.number_formatting import (
     join_with_and,
 )
 from labkit._internal.remedies import make_text_remedy
-from labkit.analysis.charts.notebook_output import display_outputs
+from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts.notebook_output import build_html_output, display_outputs
+from labkit.analysis.summaries.html import render_inline_code
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.course import lab_report
 from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.loss_experiments import check_streaming
-from labkit.course.own_stack.read_comparison import ReadComparison
+from labkit.course.own_stack.quota_loads import QuotaLoads
+from labkit.course.own_stack.read_comparison import ReadComparison, describe_quota_comparison
+from labkit.course.own_stack.read_limits import ReadLimits
 from labkit.course.own_stack.saved_notebooks import SavedNotebookSupport
 from labkit.errors import BadInput, Declined
 from labkit.results.store import Run
@@ -32,7 +37,7 @@ _ADD_REPLICAS = make_text_remedy(
 )
 
 
-class StackLab(SavedNotebookSupport):
+class StackLab(QuotaLoads, SavedNotebookSupport):
     """The steps and checks that lab 4's cells call. Results come from stored runs, and survive a kernel restart.
 
     `name` is the project to measure: `project`, or `example` if that is empty. `modes` lists the loss experiments.
@@ -55,13 +60,38 @@ class StackLab(SavedNotebookSupport):
         check_streaming(stack)
         self._warn_about_failover(stack)
 
+    def show_limits(self, reads: ReadComparison | None = None) -> None:
+        """Display each load's limit and the bars of CPU use: for the first pair, or by default before the move."""
+        if reads is None:
+            first_loads = self._open_step("before")
+            limits, note = ReadLimits({"before": first_loads}), self._suggest_quota(first_loads)
+        else:
+            limits, note = ReadLimits(reads.pairs[0]), reads.describe_added_connections()
+        display_outputs(limits.build_outputs([*limits.list_explanations(), note]))
+
+    def show_quota_comparison(self, reads: ReadComparison) -> None:
+        """Display the result and the limits of the loads with a CPU quota; nothing unless both have run."""
+        if runs := self._open_quota_pair(reads):
+            limits = ReadLimits({step: {run.parameter("workload", str): run} for step, run in runs.items()})
+            result = render_inline_code(describe_quota_comparison(runs))
+            display_outputs([build_html_output(tag("h3", "With a CPU quota"), result), *limits.build_outputs()])
+
+    def _open_quota_pair(self, reads: ReadComparison) -> dict[str, Run]:
+        runs = self._open_quota_runs(reads.pairs[0]["before"])
+        return runs if "after" in runs else {}
+
     def show_warnings(self, reads: ReadComparison) -> None:
         """Display each warning of the lab's runs once; nothing if there is none."""
-        display_outputs(lab_report.build_warnings(self._name_runs(reads), reads.list_warnings()))
+        with_quota = {f"with a quota, {step}": run for step, run in self._open_quota_pair(reads).items()}
+        display_outputs(lab_report.build_warnings(self._name_runs(reads) | with_quota, reads.list_warnings()))
 
     def show_finding(self, reads: ReadComparison) -> None:
         """Display the finding on the reads and the kills, and a chart of the reads."""
+        limits = ReadLimits(reads.pairs[0])
         sentences = [reads.describe_throughput(), reads.describe_primary(), self._summarize_losses()]
+        sentences.insert(0 if limits.is_labkit_a_limit else 1, limits.summarize())
+        if with_quota := self._open_quota_pair(reads):
+            sentences.insert(2, describe_quota_comparison(with_quota))
         display_outputs([lab_report.build_finding(sentences, self._name_runs(reads)), *reads.chart().to_cell_outputs()])
 
     def _name_runs(self, reads: ReadComparison) -> dict[str, Run]:

@@ -17,6 +17,8 @@ from labkit.results.store import Run, read_run
 
 SERIES_NAMES: dict[str, str] = {}
 """The names to use in the column `series` for those run labels that differ between the jobs of a sweep."""
+LABELS_WITHOUT_VERDICT: set[str] = set()
+"""The labels of a lab's optional loads, to which its parameter `fail_if` does not apply."""
 _FINISHED: list[Path] = []
 _UNRECORDED: list[Path] = []
 _OPEN_RUNS = WeakValueDictionary[Path, Run]()  # a Run caches its frames, so it is reused, but not kept alive

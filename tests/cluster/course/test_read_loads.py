@@ -1,5 +1,6 @@
 """Lab 4's read loads, on backends whose capacity and latency are known."""
 
+import itertools
 import re
 import threading
 import time
@@ -11,8 +12,10 @@ from fixtures.api_server import serve_api
 import labkit
 from labkit._internal.number_formatting import format_number
 from labkit.analysis.statistics import run_pairing
-from labkit.course.own_stack import failed_requests, read_loads
+from labkit.course.lab_parameters import OwnStackLab
+from labkit.course.own_stack import capacity, failed_requests, read_loads
 from labkit.course.own_stack.read_comparison import QUERIES, ReadComparison, describe_changed_conditions, get_load_facts
+from labkit.course.own_stack.read_limits import ReadLimits
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 
@@ -76,7 +79,7 @@ def load(lab, stack, api, parameters):
         for request in lab.prepare_loads(stack, api, step):
             if search and request.name == "search-users":
                 api.routes[request.name] = search
-            size = {name: parameters[name] for name in ("vus", "duration_s")}
+            size = {"vus": lab.resolve_users(parameters["vus"]), "duration_s": parameters["duration_s"]}
             lab.record_load(labkit.load_test(stack, request, label=lab.label_load(step), **size))
 
     return load_reads
@@ -97,6 +100,51 @@ def test_a_slow_backend_gets_a_number_of_users_with_which_each_query_shows_its_c
     table = lab.open_comparison().tabulate()
     get, search = (float(table.loc[(query, "requests", "per second"), "before"]) for query in QUERIES)
     assert get / search == pytest.approx(5, rel=0.2)
+
+
+def test_auto_chooses_users_that_fit_the_slower_query_and_uses_them_on_both_sides(lab, api, parameters, load):
+    api.routes |= {"get-user": limit_rate(150), "search-users": limit_rate(50)}
+    parameters |= {"vus": "auto", "duration_s": 2}
+    load("before")
+    lab._automatic_users = None  # as after a kernel restart
+    api.routes["search-users"] = limit_rate(100)
+    load("after")
+    reads = lab.open_comparison()
+    (users,) = {run.parameters["vus"] for run in reads.runs.values()}
+    assert 10 <= users <= 25  # 50 requests/s for a quarter of the load's duration
+    assert not any(run.answer.problems for run in reads.runs.values())
+    assert not reads.list_warnings()
+
+
+def test_auto_keeps_1000_users_for_a_backend_that_only_has_a_high_latency(api):
+    api.routes["get-user"] = lambda: time.sleep(0.1) or 200
+    assert capacity.choose_users(api.define_reads()[:1], 20) == 1000
+
+
+@pytest.mark.parametrize(("given", "used"), [("auto", "auto"), (" auto", "auto"), (None, 1000), ("20", 20)])
+def test_the_lab_keeps_auto_until_it_has_probed_the_backend(given, used):
+    variables = {"vus": given}
+    OwnStackLab.check_variables(variables)
+    assert variables["vus"] == used
+
+
+def test_an_overloaded_job_advises_one_number_and_gives_no_change(lab, api, parameters, load, monkeypatch, capsys):
+    monkeypatch.setattr(read_loads, "is_interactive_notebook", lambda: False)
+    parameters["vus"] = 40
+    statuses = itertools.cycle([200, 503])
+    load("before", search=lambda: time.sleep(0.02) or next(statuses))
+    api.routes["search-users"] = api.routes["get-user"]
+    load("after", search=lambda: time.sleep(0.02) or 503)
+    numbers = re.findall(r"vus = (\d+)", capsys.readouterr().out)
+    assert (len(numbers), len(set(numbers))) == (2, 1)
+    reads = lab.open_comparison()
+    assert re.search(r"get-user went from .*%\), and search-users has no valid comparison", reads.describe_throughput())
+    for chart in reads.chart().charts:
+        assert not any("%" in bar.small for bar in chart.bars if "search-users" in bar.label)
+    assert (
+        "too many requests failed"
+        in ReadLimits({"after": {"search-users": reads.runs["search-users, after"]}}).summarize()
+    )
 
 
 def test_a_high_latency_is_not_taken_for_a_low_capacity(api):

@@ -1,0 +1,96 @@
+"""Why lab 4's throughput was what it was: each load's limit, and what would raise it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from labkit._internal.number_formatting import join_with_and
+from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
+from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
+from labkit.analysis.frames.load_usage import LoadUsage, list_load_usages
+from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.frames.saturation_rules import OTHER_PROGRAMS, Saturation, find_saturation
+from labkit.analysis.summaries.html import render_inline_code
+from labkit.course.own_stack import request_costs
+from labkit.course.own_stack.read_comparison import get_load_facts
+from labkit.results.store import Run
+
+
+class ReadLimits:
+    """The limits of some loads, which are given by step and query."""
+
+    def __init__(self, runs_by_step: Mapping[str, Mapping[str, Run]]) -> None:
+        queries = next(iter(runs_by_step.values()))
+        self._runs = {(query, step): runs[query] for query in queries for step, runs in runs_by_step.items()}
+        self._usages = {key: list_load_usages(run)[0] for key, run in self._runs.items()}
+        self._facts = {step: get_load_facts(runs[next(iter(queries))]) for step, runs in runs_by_step.items()}
+        self._limits = {key: find_saturation(usage) for key, usage in self._usages.items()}
+
+    @property
+    def is_labkit_a_limit(self) -> bool:
+        return any(limit.kind == "generator" for limit in self._limits.values())
+
+    def build_outputs(self, notes: Sequence[str] = ()) -> list[CellOutput]:
+        """Render a sentence for each load, the `notes`, and the bars of CPU use."""
+        items = [
+            tag("li", tag("b", f"{query}, {step}."), " ", render_inline_code(limit.text))
+            for (query, step), limit in self._limits.items()
+        ]
+        items += [tag("li", render_inline_code(note)) for note in notes if note]
+        chart = build_cpu_shares_chart({f"{query}, {step}": run for (query, step), run in self._runs.items()})
+        return [build_html_output(tag("ul", items)), *chart.to_cell_outputs()]
+
+    def list_explanations(self) -> list[str]:
+        """List the facts about costly requests, and what would raise the known limits."""
+        remedies = dict.fromkeys(_suggest_remedy(self._limits[key], usage) for key, usage in self._usages.items())
+        listed = "; ".join(filter(None, remedies))
+        advice = [f"What would probably raise the throughput: {listed}."] if listed else []
+        return [*request_costs.describe_costs(self._facts), *advice]
+
+    def summarize(self) -> str:
+        """Name the limits in one sentence, with the queries that scan a large table."""
+        by_limit = group_by(self._limits, lambda key: _name_limit(self._limits[key]))
+        clauses = [f"{limit}{self._name_loads(keys)}" for limit, keys in by_limit.items() if limit]
+        parts = [f"The limit was probably {', and '.join(clauses)}"] if clauses else []
+        if unknown := by_limit.get(""):
+            reason = f": {self._limits[unknown[0]].evidence}" if not clauses else ""
+            parts.append(f"{'it' if clauses else 'The limit'} is unknown{self._name_loads(unknown)}{reason}")
+        parts += [f"{query} scans a large table" for query in request_costs.list_scanning_queries(self._facts)]
+        return "; ".join(parts) + "."
+
+    def _name_loads(self, keys: Sequence[tuple[str, str]]) -> str:
+        """Return words such as " for get-user" or " before the move"; empty if `keys` are all loads."""
+        if len(keys) == len(self._runs):
+            return ""
+        steps = {step for _, step in keys}
+        if len(steps) == 1 and len(keys) == len({query for query, _ in self._runs}):
+            return f" {keys[0][1]} the move"
+        names = [
+            query if len(of_query) > 1 else f"{query} {of_query[0][1]} the move"
+            for query, of_query in group_by(keys, lambda key: key[0]).items()
+        ]
+        return f" for {join_with_and(names)}"
+
+
+def _name_limit(limit: Saturation) -> str:
+    """Name a limit without its figures, so that loads with the same limit get the same words; "" if it is unknown."""
+    if limit.kind == "machine" and limit.node == OTHER_PROGRAMS:
+        return f"{limit.resource} (busy with other programs)"
+    return limit.resource
+
+
+def _suggest_remedy(limit: Saturation, usage: LoadUsage) -> str:
+    is_node = limit.node in usage.nodes
+    match limit.kind:
+        case "quota":
+            return "more replicas, or a higher quota" if is_node else f"a higher CPU limit for {limit.node}"
+        case "one core":
+            return f"more worker processes in {limit.node}"
+        case "generator":
+            return "`processes=2` in the lab's call of `load_test`"
+        case "machine" if limit.node == OTHER_PROGRAMS:
+            return "closing other programs"
+        case "machine":
+            return "cheaper queries, or replicas with CPU of their own" if is_node else "more cores for the backend"
+    return ""

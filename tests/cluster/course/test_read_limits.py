@@ -1,0 +1,130 @@
+"""The causes that lab 4 reports: each fact where it is true, and none where it is not."""
+
+import types
+
+import psycopg
+import pytest
+
+import labkit
+from labkit.analysis.frames.saturation_rules import Saturation
+from labkit.course.lab_job import LabJob
+from labkit.course.own_stack import quota_loads, read_limits, request_costs
+from labkit.course.own_stack.read_comparison import QUERIES, ReadComparison
+from labkit.errors import Declined
+
+pytestmark = pytest.mark.usefixtures("lab_data")
+LOOK_UP, SCAN = "SELECT name FROM users WHERE id = 7", "SELECT id FROM users WHERE name = 'nobody'"
+FAILING = "SELECT 1 / (nextval('numbers') % 5)"
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with labkit.cluster(replicas=1) as cluster:
+        cluster.primary().sql("CREATE TABLE users (id int PRIMARY KEY, name text)")
+        cluster.primary().sql("INSERT INTO users SELECT i, 'Ann' FROM generate_series(1, 30000) i")
+        cluster.primary().sql("CREATE SEQUENCE numbers")
+        cluster.primary().sql("ANALYZE users")
+        cluster.wait_for_catchup()
+        yield cluster
+
+
+@pytest.fixture
+def lab(request):
+    return labkit.StackLab(request.node.name, "", "both", allow_undo=False, example="")
+
+
+@pytest.fixture(scope="module")
+def loads(servers):
+    """Return short loads by target and number of connections."""
+    return {
+        (on, count): labkit.load_test(
+            servers, LOOK_UP, on=on, vus=count, connections=count, duration_s=2.5, setup="none"
+        )
+        for on, count in [("primary", 4), ("replicas", 5), ("replicas", 8)]
+    }
+
+
+def test_a_table_scan_and_a_connection_for_each_request_are_blamed_on_the_right_query(lab, servers):
+    def connect_and_look_up():
+        with psycopg.connect(servers.primary().url) as connection:
+            connection.execute(LOOK_UP)
+
+    with psycopg.connect(servers.primary().url, autocommit=True) as pooled:
+        senders = zip(QUERIES, [connect_and_look_up, lambda: pooled.execute(SCAN)], strict=True)
+        requests = [types.SimpleNamespace(name=name, send=send) for name, send in senders]
+        table = lab.check_reads(servers, requests, "before", stop=True)
+    assert list(table.columns) == ["scans per request, primary", "scans per request, replicas", "served_by"]
+    assert lab._load_facts["scanned_rows"] == {"get-user": 0, "search-users": pytest.approx(30_000, rel=0.5)}
+    scan, connections = request_costs.describe_costs({"before": lab._load_facts})
+    assert scan.startswith("search-users scans a large table: about ")
+    assert "for each request of get-user (" in connections
+    scan, _ = request_costs.describe_costs({"before": lab._load_facts, "after": {}})
+    assert "large table before the move" in scan
+
+
+@pytest.mark.parametrize(("count", "is_reported"), [(5, False), (8, True)])
+def test_clearly_more_connections_after_the_move_are_reported(loads, count, is_reported):
+    reads = ReadComparison(
+        [{"before": {"get-user": loads["primary", 4]}, "after": {"get-user": loads["replicas", count]}}]
+    )
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("labkit.course.own_stack.read_comparison.QUERIES", ["get-user"])
+        assert (f"from 4 to {count} " in reads.describe_added_connections()) == is_reported
+
+
+ONE_CORE = Saturation("one core", "a single thread of api", "", "api")
+QUOTA = Saturation("quota", "the CPU quota of pg1", "", "pg1")
+GENERATOR = Saturation("generator", "labkit's load generator", "")
+UNKNOWN = Saturation("unknown", "", "nothing that was measured was saturated")
+
+
+@pytest.mark.parametrize(
+    ("limits", "summary", "remedy"),
+    [
+        ([ONE_CORE] * 4, "was probably a single thread of api.", "more worker processes in api."),
+        ([QUOTA, ONE_CORE] * 2, "pg1 before the move, and a single thread of api after the move.", "more replicas"),
+        (
+            [GENERATOR] * 2 + [QUOTA, UNKNOWN],
+            "generator for get-user, and the CPU quota of pg1 for search-users before "
+            "the move; it is unknown for search-users after the move.",
+            "processes=2",
+        ),
+        ([UNKNOWN] * 4, "The limit is unknown: nothing that was measured was saturated.", None),
+    ],
+)
+def test_one_sentence_names_the_limit_of_every_load(loads, monkeypatch, limits, summary, remedy):
+    found = iter(limits)
+    monkeypatch.setattr(read_limits, "find_saturation", lambda _: next(found))
+    described = read_limits.ReadLimits(dict.fromkeys(("before", "after"), dict.fromkeys(QUERIES, loads["primary", 4])))
+    assert described.summarize().endswith(summary)
+    assert [remedy in text for text in described.list_explanations()] == ([True] if remedy else [])
+
+
+def test_the_quota_is_a_third_of_the_busier_query_and_must_limit_the_primary(servers):
+    light = labkit.load_test(servers, LOOK_UP, vus=1, think_s=0.2, duration_s=2.5, setup="none")
+    with pytest.raises(Declined, match="would hardly limit it"):
+        quota_loads.plan_quota({"get-user": light})
+    heavy = labkit.load_test(servers, SCAN, vus=4, duration_s=2.5, setup="none")
+    plan = quota_loads.plan_quota({"get-user": light, "search-users": heavy})
+    used_cpus = heavy.resources().query("node == 'pg1'").cpu_percent.mean() / 100
+    assert (plan.query, plan.vus, plan.duration_s) == ("search-users", 4, 2.5)
+    assert plan.cpus == pytest.approx(max(0.1, used_cpus / 3), abs=0.01)
+
+
+def test_a_failed_quota_load_neither_stops_the_lab_nor_fails_the_job(lab, servers, capsys):
+    with lab.limit_nodes(servers, None, "before") as load:
+        assert load is None
+    assert not capsys.readouterr().out
+    lab._parameters = {"allow_quota": True}
+    with lab.limit_nodes(servers, None, "before") as load:
+        assert load is None
+    assert "no load with a CPU quota before the move" in capsys.readouterr().out
+
+    job = LabJob(("embedded", "none"), "invalid")
+    failing = {"vus": 1, "duration_s": 0.5, "setup": "none"}
+    run = labkit.load_test(servers, FAILING, label=lab._label_quota_load("before"), **failing)
+    assert run.answer.problems
+    job.finish()
+    labkit.load_test(servers, FAILING, label=lab.label_load("before"), **failing)
+    with pytest.raises(labkit.errors.RunError, match="fail_if"):
+        job.finish()
