@@ -8,40 +8,36 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
-import gc
 import math
-import multiprocessing
 import os
 import platform
 import signal
 import tempfile
-import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import BrokenExecutor, Executor, Future
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from multiprocessing.sharedctypes import Synchronized
-from multiprocessing.synchronize import Barrier
 from pathlib import Path
 from typing import Any, NoReturn, Protocol, Self, TypeVar
 
-import numpy as np
 from psycopg import pq
 
 from labkit._internal import files, interrupts
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.system.worker_pool import MULTIPROCESSING_CONTEXT, WorkerPool
 from labkit.errors import LoadError
+from labkit.loadgen.generator import local_worker
 from labkit.loadgen.generator.agreed_time import AgreedTime
 from labkit.loadgen.generator.clock_offsets import ClockOffset, find_own_clock_offset, measure_clock_offsets
 from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.local_worker import LocalWorker, SharedStall
 from labkit.loadgen.generator.records import list_mixed_names
 from labkit.loadgen.generator.single_execution import get_start_delay_ns, list_worker_death_errors, submit_once
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import uses_http
-from labkit.loadgen.workloads.base import HttpWorkload, Workload
+from labkit.loadgen.workloads.base import Workload
 from labkit.results.schema import LoadStats
 
 _STOP_TIMEOUT_S = 10.0
@@ -80,37 +76,6 @@ class LoadInterrupted(KeyboardInterrupt):
     def __init__(self, results: Sequence[LoadStats]) -> None:
         self.results = list(results)
         super().__init__()
-
-
-@dataclass(frozen=True)
-class SharedStall:
-    """A stall at the end of a turn, as the shards agree on it. A shard that has seen no stall proposes 0 as `seen`."""
-
-    seen: AgreedTime
-    end: AgreedTime
-
-
-@dataclass(frozen=True)
-class LocalWorker:
-    """A local worker process, as a job of `GeneratorPool.run_on_each_worker` sees it."""
-
-    index: int
-    """The worker's number, from 0. It is the same in all jobs."""
-    stall: SharedStall
-    _barrier: Barrier
-
-    def wait_for_others(self, extra_timeout_s: float = 0.0) -> int:
-        """Wait until all workers call this, and return a common start time; 0 if there is no other worker."""
-        return _wait_at_barrier(extra_timeout_s) if self.count > 1 else 0
-
-    @property
-    def count(self) -> int:
-        """The number of workers in the pool."""
-        return self._barrier.parties
-
-    @property
-    def has_other_failed(self) -> bool:
-        return self._barrier.broken
 
 
 class GeneratorPool:
@@ -157,16 +122,18 @@ class GeneratorPool:
         self._preloading: list[Future[None]] = []
         self._background_jobs: list[tuple[Future[Any], StoppableSpec]] = []
         self._initialised: list[tuple[Workload, bool]] = []
-        self._barrier = MULTIPROCESSING_CONTEXT.Barrier(processes, _set_start_time)
+        self._barrier = MULTIPROCESSING_CONTEXT.Barrier(processes, local_worker.set_start_time)
         self._start_ns = MULTIPROCESSING_CONTEXT.Value("q")
         self._warmup_end = AgreedTime(MULTIPROCESSING_CONTEXT, processes)
         self._stall = SharedStall(*(AgreedTime(MULTIPROCESSING_CONTEXT, processes) for _ in range(2)))
         self._executor = executor or WorkerPool(
-            processes, _init_worker, self._barrier, self._start_ns, self._warmup_end, self._stall
+            processes, local_worker.init_worker, self._barrier, self._start_ns, self._warmup_end, self._stall
         )
         if self.is_local:
             with _block_sigint():
-                self._starting = [self._executor.submit(_wait_for_workers_and_get_pid) for _ in range(processes)]
+                self._starting = [
+                    self._executor.submit(local_worker.wait_for_workers_and_get_pid) for _ in range(processes)
+                ]
             if wait:
                 self.wait_ready()
         else:
@@ -180,7 +147,9 @@ class GeneratorPool:
         """Let the local workers compute the workloads' ids and names in the background, before their first load."""
         if self.is_local:
             with interrupts.defer_interrupts():
-                self._preloading = [self._executor.submit(_preload_workloads, workloads) for _ in range(self.shards)]
+                self._preloading = [
+                    self._executor.submit(local_worker.preload_workloads, workloads) for _ in range(self.shards)
+                ]
 
     def are_workers_alive(self) -> bool:
         """Return whether the workers can still take a load."""
@@ -213,7 +182,10 @@ class GeneratorPool:
         if key in self._initialised:
             return
         self._initialised.append(key)
-        futures = [self._executor.submit(_initialise_workload, *key, time.monotonic_ns()) for _ in range(self.shards)]
+        futures = [
+            self._executor.submit(local_worker.initialise_workload, *key, time.monotonic_ns())
+            for _ in range(self.shards)
+        ]
         for future in futures:
             future.result()
 
@@ -243,7 +215,7 @@ class GeneratorPool:
         if self.is_local:
             self._start_ns.value = 0
             self._warmup_end.reset()
-            run_shard = _run_local_shard if uses_barrier else self._run_load
+            run_shard = local_worker.run_local_shard if uses_barrier else self._run_load
             futures = [self._executor.submit(run_shard, spec) for spec in specs]
         else:
             futures = [
@@ -326,7 +298,9 @@ class GeneratorPool:
         self._stall.seen.reset()
         self._stall.end.reset()
         try:
-            results = dict(self._run_jobs(partial(_run_as_worker, run), spec, self.shards, while_waiting, on_start))
+            results = dict(
+                self._run_jobs(partial(local_worker.run_as_worker, run), spec, self.shards, while_waiting, on_start)
+            )
         finally:
             if self._barrier.broken:
                 self._barrier.reset()
@@ -437,40 +411,10 @@ def _take_spare_generator() -> tuple[GeneratorPool, dict[str, str]] | None:
     return None
 
 
-class _OtherShardFailed(LoadError):
-    """Another worker failed to start its share of the load. That worker's error gives the cause."""
-
-
-def _run_local_shard(spec: LoadSpec) -> LoadStats:
-    """Run one worker's share of a load on this machine. All workers start once the last one has connected."""
-    with _release_others_on_error():
-        return run_load(spec, _wait_at_barrier, _warmup_end)
-
-
-def _run_as_worker(run: Callable[[S, LocalWorker], T], spec: S) -> tuple[int, T]:
-    assert _barrier is not None
-    assert _stall is not None
-    with _release_others_on_error():
-        return _worker_index, run(spec, LocalWorker(_worker_index, _stall, _barrier))
-
-
-@contextlib.contextmanager
-def _release_others_on_error() -> Iterator[None]:
-    """Break the barrier if the with-block raises, so that the other workers do not wait for this one."""
-    assert _barrier is not None
-    try:
-        yield
-    except threading.BrokenBarrierError:
-        raise _OtherShardFailed("another shard of the load could not start") from None
-    except BaseException:
-        _barrier.abort()
-        raise
-
-
 def _raise_root_cause(futures: Sequence[Future[Any]]) -> None:
     """Raise a failed shard's error, preferring the root cause to the errors of shards that only waited for it."""
     errors = [error for future in futures if (error := future.exception()) is not None]
-    for error in sorted(errors, key=lambda error: isinstance(error, _OtherShardFailed)):
+    for error in sorted(errors, key=lambda error: isinstance(error, local_worker.OtherShardFailed)):
         raise error
 
 
@@ -529,90 +473,14 @@ def _store_shard_result(outcome: LoadStats | tuple[LoadStats, bytes, bytes], spe
     return result
 
 
-# Set in each local worker: the pool's barrier, and the times that all workers share.
-_barrier: Barrier | None = None
-_start_ns: Synchronized[int] | None = None
-_warmup_end: AgreedTime | None = None
-_stall: SharedStall | None = None
-_worker_index = 0
-_BARRIER_TIMEOUT_S = 60.0
-_START_DELAY_NS = 20_000_000  # the time allowed for all workers to wake up from the barrier
-
-
 @contextlib.contextmanager
 def _block_sigint() -> Iterator[None]:
     """Block SIGINT during the with-block, so that Ctrl-C cannot kill a worker that is still starting.
 
-    New workers inherit the blocked signal, and unblock it once `_init_worker` has set it to be ignored.
+    New workers inherit the blocked signal, and unblock it once `init_worker` has set it to be ignored.
     """
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
-
-
-def _init_worker(barrier: Barrier, start: Synchronized[int], warmup_end: AgreedTime, stall: SharedStall) -> None:
-    """Set up a worker process: leave SIGINT and SIGTERM to the parent, and exit when the parent does."""
-    global _barrier, _start_ns, _warmup_end, _stall
-    _barrier, _start_ns, _warmup_end, _stall = barrier, start, warmup_end, stall
-    gc.freeze()  # Exclude imported objects from the garbage collections that run before each load and at exit.
-    for signal_number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(signal_number, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-    threading.Thread(target=_exit_with_parent, name="labkit-parent", daemon=True).start()
-
-
-def _exit_with_parent() -> None:
-    """Exit when the parent dies. A killed parent cannot shut its workers down, so they would wait forever."""
-    parent = multiprocessing.parent_process()
-    assert parent is not None
-    parent.join()
-    os._exit(1)
-
-
-def _set_start_time() -> None:
-    """Set the common start time. The last worker to reach the barrier calls this."""
-    publish_start_time(time.monotonic_ns() + _START_DELAY_NS)
-
-
-def publish_start_time(start_ns: int) -> None:
-    """Pass the monotonic start time of a local worker's load to the parent process."""
-    if _start_ns is not None:
-        _start_ns.value = start_ns
-
-
-def _wait_at_barrier(extra_timeout_s: float = 0.0) -> int:
-    """Wait for all workers and return the common start time.
-
-    A waiting worker cannot take a second task, so n tasks that call this function run on n different workers.
-    """
-    if _barrier is None or _start_ns is None:
-        time.sleep(0.05)  # Remote workers have no barrier, so stay busy to make the next task go to another worker.
-        return 0
-    _barrier.wait(_BARRIER_TIMEOUT_S + extra_timeout_s)
-    return _start_ns.value
-
-
-def _initialise_workload(workload: Workload, over_http: bool, nonce: int) -> None:
-    del nonce  # The nonce only keeps an executor from caching the result.
-    if over_http and isinstance(workload, HttpWorkload):
-        workload.make_json_checker()
-    next(workload.generate_requests(np.random.default_rng(0)))
-    workload.make_result_checker()
-    _wait_at_barrier()
-
-
-def _preload_workloads(workloads: Sequence[Workload]) -> None:
-    for workload in workloads:
-        _initialise_workload(workload, over_http=False, nonce=0)
-    gc.collect()
-    gc.freeze()  # The collection before each turn would otherwise scan Faker's modules and word lists.
-
-
-def _wait_for_workers_and_get_pid() -> int:
-    """Number the worker, and return its PID, once all workers have started. The worker also imports this module."""
-    global _worker_index
-    assert _barrier is not None
-    _worker_index = _barrier.wait(_BARRIER_TIMEOUT_S)
-    return os.getpid()

@@ -23,7 +23,7 @@ from labkit.loadgen.generator.agreed_time import NOTICE_NS
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.connections import BUSY
 from labkit.loadgen.generator.engine import LoadEngine, make_stop_check
-from labkit.loadgen.generator.generator_pool import LocalWorker, publish_start_time
+from labkit.loadgen.generator.local_worker import LocalWorker, publish_start_time
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.results.schema import TURN_LEAD_OUT_NS, LoadStats
 
