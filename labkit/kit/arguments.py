@@ -248,15 +248,10 @@ def _validate_arguments(
     given = {name: value for name, value in arguments.items() if value is not None}
     executor, label, note = given.pop("executor", None), given.pop("label", ""), given.pop("note", "")
     sample, live = given.pop("sample", None), given.pop("live", True)
-    known = LoadTestOptions.list_option_names()
-    problems = [
-        notebook_parameters.describe_unknown_parameter(name, [*known, "sample", "live"])
-        for name in given
-        if name not in known
-    ]
+    problems: list[str] = []
+    values = _select_known_options(given, problems)
     problems += run_labels.validate_label_and_note(label, note) + validate_live(live)
     queries = validate_sampled_queries(cluster, sample, problems)
-    values = {name: _convert_to_plain_value(value) for name, value in given.items() if name in known}
     api = http_arguments.build_api_workload(workload) if http_arguments.is_http_workload(workload) else None
     if api:
         problems += http_arguments.list_http_problems(api, on, given, executor)
@@ -267,24 +262,9 @@ def _validate_arguments(
         values |= _convert_workload_to_options(workload, problems)
         targets = _resolve_targets(cluster, roles, on, problems)
     problems += _list_unsupported_combinations(values, targets, roles, executor, in_background=in_background)
-    seeded = None
-    if values["workload"] in READ_WORKLOADS and targets:
-        unseeded_replicas = _explain_unseeded_replicas(cluster, targets)
-        problems += unseeded_replicas
-        first = next(iter(targets.values()))[0]
-        if seeded := _find_seeded_users(cluster, first):
-            values["users"] = max(100, seeded.spec.users)
-        elif not unseeded_replicas:
-            hint = "`labkit.seed(cluster, users=100_000)` fills it"
-            if first.is_standalone:
-                hint += f" on the primary, and {first.name} needs a copy of it, such as from a subscription"
-            problems.append(f"workload: {values['workload']} needs an up-to-date users table; {hint}")
-    values |= {"provider": cluster.provider, "cluster": cluster.name, "on": ", ".join(targets)}
-    values["replicas"] = min(8, len(cluster.member_nodes) - 1)
-    if given.get("rate") and "vus" not in given:
-        values["vus"] = 0
-    if "seed" not in given:
-        values |= {"seed": choose_random_seed(), "seed_is_random": True}
+    if seeded := _find_required_users(cluster, values["workload"], targets, problems):
+        values["users"] = max(100, seeded.spec.users)
+    values |= _derive_options(cluster, targets, given)
     try:
         options = (HttpLoadTestOptions if api else LoadTestOptions).build(values).adapt_to_executor(executor)
     except BadInput as error:
@@ -297,24 +277,84 @@ def _validate_arguments(
         target = ApiTarget(targets[names.API], connections, url=api.origin.url)
         arm = Arm(names.API, primary=True, replicas="all")
         return ValidatedLoadTest(cluster, options, {arm: target}, None, executor, label, note, api, queries, live)
+    options = _fit_connections(cluster, options, on, targets, is_default="connections" not in given)
+    serving = _build_arms(cluster, roles, targets, options, follows_failover=in_background and on == "primary")
+    check_connection_counts(options, serving)
+    query_nodes = [query.node or cluster.primary() for query in queries]
+    check_sampled_query_connections(options, serving, query_nodes, interleaved=options.interleaves_arms)
+    return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, None, queries, live)
+
+
+def _select_known_options(given: Mapping[str, Any], problems: list[str]) -> dict[str, Any]:
+    """Return the given options as plain values, and append a problem for each unknown name."""
+    known = LoadTestOptions.list_option_names()
+    problems += [
+        notebook_parameters.describe_unknown_parameter(name, [*known, "sample", "live"])
+        for name in given
+        if name not in known
+    ]
+    return {name: _convert_to_plain_value(value) for name, value in given.items() if name in known}
+
+
+def _find_required_users(
+    cluster: Cluster, workload: str, targets: Mapping[str, list[Node]], problems: list[str]
+) -> SeedingStats | None:
+    """Return the seeded dataset that a built-in read workload needs, and append a problem if a target lacks it."""
+    if workload not in READ_WORKLOADS or not targets:
+        return None
+    unseeded_replicas = _explain_unseeded_replicas(cluster, targets)
+    problems += unseeded_replicas
+    first = next(iter(targets.values()))[0]
+    seeded = _find_seeded_users(cluster, first)
+    if not seeded and not unseeded_replicas:
+        hint = "`labkit.seed(cluster, users=100_000)` fills it"
+        if first.is_standalone:
+            hint += f" on the primary, and {first.name} needs a copy of it, such as from a subscription"
+        problems.append(f"workload: {workload} needs an up-to-date users table; {hint}")
+    return seeded
+
+
+def _derive_options(cluster: Cluster, targets: Mapping[str, list[Node]], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that follow from the cluster, the targets, and the options that the caller has omitted."""
+    values: dict[str, Any] = {"provider": cluster.provider, "cluster": cluster.name, "on": ", ".join(targets)}
+    values["replicas"] = min(8, len(cluster.member_nodes) - 1)
+    if given.get("rate") and "vus" not in given:
+        values["vus"] = 0
+    if "seed" not in given:
+        values |= {"seed": choose_random_seed(), "seed_is_random": True}
+    return values
+
+
+def _fit_connections(
+    cluster: Cluster, options: LoadTestOptions, on: Targets, targets: Mapping[str, list[Node]], *, is_default: bool
+) -> LoadTestOptions:
+    """Fit the default number of connections to the users, and the automatic number of generators to the connections."""
     # For a pgbench script, count all nodes: a script that writes connects to the primary as well as to its target.
     max_nodes = len(cluster.nodes) if options.script_mix and on != "primary" else max(map(len, targets.values()))
-    if "connections" not in given and options.vus and not options.stages:
+    if is_default and options.vus and not options.stages:
         # Limit the default to one connection per virtual user and node, because more would stay idle.
         options = options.model_copy(update={"connections": min(options.connections, options.vus * max_nodes)})
-    options = options.limit_automatic_generators(options.connections // max_nodes)
+    return options.limit_automatic_generators(options.connections // max_nodes)
+
+
+def _build_arms(
+    cluster: Cluster,
+    roles: Mapping[str, str | None],
+    targets: Mapping[str, list[Node]],
+    options: LoadTestOptions,
+    *,
+    follows_failover: bool,
+) -> dict[Arm, ServingNodes]:
+    """Return an arm for each target, with the nodes that serve it."""
     serving: dict[Arm, ServingNodes] = {}
     for name, nodes in targets.items():
         replicas = sum(roles[node.name] == "replica" for node in nodes)
         arm = Arm(name, primary=replicas < len(nodes), replicas=replicas)
         serving[arm] = ServingNodes(nodes, options.connections, options.policy)
-        if in_background and on == "primary":
+        if follows_failover:
             standbys = [node for node in cluster.member_nodes if node not in nodes]
             serving[arm] = FailoverAwarePrimaryTarget(nodes, options.connections, standbys=standbys)
-    check_connection_counts(options, serving)
-    query_nodes = [query.node or cluster.primary() for query in queries]
-    check_sampled_query_connections(options, serving, query_nodes, interleaved=options.interleaves_arms)
-    return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, None, queries, live)
+    return serving
 
 
 def choose_random_seed() -> int:
