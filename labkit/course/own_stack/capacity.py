@@ -20,6 +20,8 @@ _PROBE_S = 1.0
 _MIN_GROWTH = 1.5  # A backend is saturated if four times the users raise its throughput by less than this factor.
 _WARM_UP_USERS = 16
 _SETTLING_SHARE, _MAX_SETTLING_S = 0.25, 5.0
+_LATENCY_SHARE = 1 / 20  # of a load's duration; with a longer latency, the load's end distorts its figures
+_MIN_USERS = 8  # enough to keep two replicas busy
 
 
 def warm_up(request: ApiRequest, vus: int, duration_s: float) -> None:
@@ -29,7 +31,7 @@ def warm_up(request: ApiRequest, vus: int, duration_s: float) -> None:
 
 def choose_users(requests: Sequence[ApiRequest], duration_s: float) -> int:
     """Probe the backend, and return the users for `vus = "auto"`: the course's 1,000, or as many as each query fits."""
-    max_latency_s = _choose_settling_s(duration_s)
+    max_latency_s = _choose_latency_s(duration_s)
     rates = [find_insufficient_capacity(request, MAX_AUTO_USERS, max_latency_s) for request in requests]
     return min((suggest_users(rate, duration_s) for rate in rates if rate is not None), default=MAX_AUTO_USERS)
 
@@ -52,7 +54,8 @@ def find_insufficient_capacity(request: ApiRequest, vus: int, max_latency_s: flo
 
 def suggest_users(requests_per_s: float, duration_s: float) -> int:
     """Return a number of users whose latency is short beside both the timeout and the load."""
-    return _round_down(requests_per_s * _choose_settling_s(duration_s))
+    minimum = min(_MIN_USERS, requests_per_s * _choose_settling_s(duration_s))
+    return _round_down(max(minimum, requests_per_s * _choose_latency_s(duration_s)))
 
 
 def suggest_fewer_users(run: Run) -> int:
@@ -60,6 +63,10 @@ def suggest_fewer_users(run: Run) -> int:
     figures = run.table().fillna({"p50_ms": 0}).iloc[0]
     served_at_once = figures["requests_per_s"] * min(figures["p50_ms"] / 1000, _MAX_SETTLING_S)
     return _round_down(min(served_at_once, run.parameter("vus", int) / 2))
+
+
+def _choose_latency_s(duration_s: float) -> float:
+    return min(_LATENCY_SHARE * duration_s, _MAX_SETTLING_S)
 
 
 def _choose_settling_s(duration_s: float) -> float:

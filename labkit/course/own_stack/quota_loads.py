@@ -14,7 +14,7 @@ from labkit.clusters.providers.compose import saved_settings
 from labkit.course.own_stack import capacity, read_check
 from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.lab_project import READ_TARGETS, get_primary_name
-from labkit.course.own_stack.read_comparison import QUERIES
+from labkit.course.own_stack.read_comparison import QUERIES, get_load_facts
 from labkit.course.own_stack.read_loads import ReadLoads
 from labkit.errors import Declined, LabkitError, RunNotFound
 from labkit.kit.http_api import ApiRequest
@@ -60,7 +60,11 @@ def plan_quota(first_loads: Mapping[str, Run]) -> QuotaPlan:
         used = f"the primary used only {format_usage(percents[query])} % of a core"
         raise Declined(f"{used}, so the smallest quota, {cpus:g} CPU, would hardly limit it")
     duration_s = min(load.run.parameter("duration_s", float), _MAX_DURATION_S)
-    fitting_users = capacity.suggest_users(load.request_figures["requests_per_s"] * cpus / used_cpus, duration_s)
+    served_per_s = load.request_figures["requests_per_s"]
+    idle_latency_s = get_load_facts(load.run).get(read_check.LATENCY_S, {}).get(query, 0.0)
+    # A backend that is slow even when idle needs more users, or they would limit the replicas before the quota does.
+    needed_users = round(served_per_s * idle_latency_s)
+    fitting_users = max(needed_users, capacity.suggest_users(served_per_s * cpus / used_cpus, duration_s))
     return QuotaPlan(query, cpus, min(load.run.parameter("vus", int), fitting_users), duration_s)
 
 

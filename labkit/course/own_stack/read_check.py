@@ -17,7 +17,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.kit.http_api import ApiRequest
 
 _Sessions = dict[str, list[sql.Connection]]
-SCANNED_ROWS, SESSIONS = "scanned_rows", "sessions"
+SCANNED_ROWS, SESSIONS, LATENCY_S = COSTS = ["scanned_rows", "sessions", "latency_s"]
 # pg_stat_database has the column `sessions` from PostgreSQL 14.
 _COUNTERS = """
 SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0)::float8, coalesce(sum(seq_tup_read), 0)::float8,
@@ -31,11 +31,11 @@ _MIN_SCANS = 0.4  # per request; below 1, because a window's last scans are repo
 
 def find_serving_nodes(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataFrame:
     """Send each request alone. Return its scans per request on the `primary` and the `replicas`, and `served_by`."""
-    return measure_requests(stack, requests).drop(columns=[SCANNED_ROWS, SESSIONS])
+    return measure_requests(stack, requests).drop(columns=COSTS)
 
 
 def measure_requests(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataFrame:
-    """Return the table of `find_serving_nodes`, with each request's sequentially scanned rows and new sessions."""
+    """Return the table of `find_serving_nodes`, with each request's scanned rows, new sessions and latency."""
     nodes = {"primary": [stack.primary()], "replicas": stack.replicas()}
     with contextlib.ExitStack() as sessions:  # kept open, because a gap between the windows would skew their counts
         groups = {name: [sessions.enter_context(node.session()) for node in nodes[name]] for name in nodes}
@@ -50,7 +50,7 @@ def measure_requests(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataF
         extra = table.T["search-users"] - table.T["get-user"]
         if min(extra["primary"], -extra["replicas"]) >= _MIN_SCANS:
             served_by["search-users"] = "primary"
-    return table.round(1).assign(served_by=list(served_by.values()))
+    return table.round(1).assign(latency_s=table[LATENCY_S].round(3), served_by=list(served_by.values()))
 
 
 def _name_server(scans: pd.Series[float]) -> str:
@@ -64,6 +64,7 @@ def _measure_request(groups: _Sessions, request: ApiRequest, background: pd.Seri
     for _ in range(_MAX_WINDOWS):
         counts_per_s, requests_per_s = _measure_window(groups, request)
         windows.append((counts_per_s - background).clip(lower=0) / requests_per_s)
+        windows[-1][LATENCY_S] = 1 / requests_per_s - _PAUSE_S
         last = windows[-_AGREEING_WINDOWS:]
         if len(last) == _AGREEING_WINDOWS and len(set(map(_name_server, last))) == 1:
             return pd.DataFrame(last).median()

@@ -39,7 +39,7 @@ _MORE_CONNECTIONS_RATIO, _MORE_CONNECTIONS_COUNT = 1.4, 3  # A pool that grows o
 def store_load_facts(run: Run, facts: Mapping[str, Any]) -> None:
     """Add to run.json what a load test does not record: `rows`, `indexes`, `requests` and `login_ns`.
 
-    The facts `scanned_rows` and `sessions` have each query's figure of `read_check.measure_requests`.
+    The facts `scanned_rows`, `sessions` and `latency_s` have each query's figure of `read_check.measure_requests`.
     """
     fields: Any = {_FACTS_FIELD: dict(facts)}
     run.update(**fields)

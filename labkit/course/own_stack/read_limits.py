@@ -43,9 +43,12 @@ class ReadLimits:
 
     def list_explanations(self) -> list[str]:
         """List the facts about costly requests, and what would raise the known limits."""
-        remedies = dict.fromkeys(_suggest_remedy(self._limits[key], usage) for key, usage in self._usages.items())
-        listed = "; ".join(filter(None, remedies))
-        advice = [f"What would probably raise the throughput: {listed}."] if listed else []
+        by_remedy = group_by(self._limits, lambda key: _suggest_remedy(self._limits[key], self._usages[key]))
+        advice = [
+            f"What would probably raise the throughput{self._name_loads(keys)}: {remedy}."
+            for remedy, keys in by_remedy.items()
+            if remedy
+        ]
         return [*request_costs.describe_costs(self._facts), *advice]
 
     def summarize(self) -> str:

@@ -131,8 +131,8 @@ class ReadLoads(LabProject):
     def check_reads(self, stack: Cluster, requests: Sequence[ApiRequest], step: str, *, stop: bool) -> pd.DataFrame:
         """Return the nodes that serve each request. If they are wrong for the step, warn, or `stop` with Declined."""
         target, table = READ_TARGETS[step], read_check.measure_requests(stack, requests)
-        for counter in (read_check.SCANNED_ROWS, read_check.SESSIONS):
-            self._load_facts[counter] = table.pop(counter).to_dict()
+        for cost in read_check.COSTS:
+            self._load_facts[cost] = table.pop(cost).to_dict()
         if rows := "".join(
             f"\n  - {row.Index}: {row.served_by} (scans per request: primary {row.primary}, replicas {row.replicas})"
             for row in table[table["served_by"] != target].itertuples()

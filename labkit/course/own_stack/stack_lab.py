@@ -35,6 +35,10 @@ _ADD_REPLICAS = make_text_remedy(
     "add streaming replicas, and go on from this cell; in a new kernel, run all cells, "
     "which keeps the stored loads if the replicas already serve the reads and move_reads_back is empty"
 )
+_QUOTA_NOTE = (
+    "The quota imitates small servers that each have CPU of their own. This is one pair of short loads, so the change "
+    "is a rough figure, without a confidence interval."
+)
 
 
 class StackLab(QuotaLoads, SavedNotebookSupport):
@@ -74,7 +78,8 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
         if runs := self._open_quota_pair(reads):
             limits = ReadLimits({step: {run.parameter("workload", str): run} for step, run in runs.items()})
             result = render_inline_code(describe_quota_comparison(runs))
-            display_outputs([build_html_output(tag("h3", "With a CPU quota"), result), *limits.build_outputs()])
+            heading = build_html_output(tag("h3", "With a CPU quota"), result)
+            display_outputs([heading, *limits.build_outputs([_QUOTA_NOTE])])
 
     def _open_quota_pair(self, reads: ReadComparison) -> dict[str, Run]:
         runs = self._open_quota_runs(reads.pairs[0]["before"])

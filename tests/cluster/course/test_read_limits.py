@@ -97,7 +97,8 @@ def test_one_sentence_names_the_limit_of_every_load(loads, monkeypatch, limits, 
     monkeypatch.setattr(read_limits, "find_saturation", lambda _: next(found))
     described = read_limits.ReadLimits(dict.fromkeys(("before", "after"), dict.fromkeys(QUERIES, loads["primary", 4])))
     assert described.summarize().endswith(summary)
-    assert [remedy in text for text in described.list_explanations()] == ([True] if remedy else [])
+    explanations = described.list_explanations()
+    assert remedy in explanations[0] if remedy else not explanations
 
 
 def test_the_quota_is_a_third_of_the_busier_query_and_must_limit_the_primary(servers):
@@ -107,7 +108,7 @@ def test_the_quota_is_a_third_of_the_busier_query_and_must_limit_the_primary(ser
     heavy = labkit.load_test(servers, SCAN, vus=4, duration_s=2.5, setup="none")
     plan = quota_loads.plan_quota({"get-user": light, "search-users": heavy})
     used_cpus = heavy.resources().query("node == 'pg1'").cpu_percent.mean() / 100
-    assert (plan.query, plan.vus, plan.duration_s) == ("search-users", 4, 2.5)
+    assert (plan.query, plan.vus, plan.duration_s) == ("search-users", 4, 2.5)  # never more users
     assert plan.cpus == pytest.approx(max(0.1, used_cpus / 3), abs=0.01)
 
 

@@ -103,7 +103,7 @@ def test_a_slow_backend_gets_a_number_of_users_with_which_each_query_shows_its_c
 
 
 def test_auto_chooses_users_that_fit_the_slower_query_and_uses_them_on_both_sides(lab, api, parameters, load):
-    api.routes |= {"get-user": limit_rate(150), "search-users": limit_rate(50)}
+    api.routes |= {"get-user": limit_rate(150), "search-users": limit_rate(20)}
     parameters |= {"vus": "auto", "duration_s": 2}
     load("before")
     lab._automatic_users = None  # as after a kernel restart
@@ -111,14 +111,19 @@ def test_auto_chooses_users_that_fit_the_slower_query_and_uses_them_on_both_side
     load("after")
     reads = lab.open_comparison()
     (users,) = {run.parameters["vus"] for run in reads.runs.values()}
-    assert 10 <= users <= 25  # 50 requests/s for a quarter of the load's duration
+    assert 4 <= users <= 8
     assert not any(run.answer.problems for run in reads.runs.values())
     assert not reads.list_warnings()
 
 
 def test_auto_keeps_1000_users_for_a_backend_that_only_has_a_high_latency(api):
-    api.routes["get-user"] = lambda: time.sleep(0.1) or 200
-    assert capacity.choose_users(api.define_reads()[:1], 20) == 1000
+    api.routes["get-user"] = lambda: time.sleep(0.2) or 200
+    assert capacity.choose_users(api.define_reads()[:1], 300) == 1000
+
+
+@pytest.mark.parametrize(("requests_per_s", "users"), [(0.1, 1), (1, 5), (4, 8), (627, 600)])
+def test_fitting_users_wait_a_second_in_a_load_of_20_s_but_can_keep_two_replicas_busy(requests_per_s, users):
+    assert capacity.suggest_users(requests_per_s, 20) == users
 
 
 @pytest.mark.parametrize(("given", "used"), [("auto", "auto"), (" auto", "auto"), (None, 1000), ("20", 20)])
