@@ -202,7 +202,7 @@ def _filled_one_core(load: LoadUsage) -> Saturation | None:
             continue
         evidence = f"{name} used {percent:.0f} % of a core"
         if _ONE_TASK[0] <= tasks <= _ONE_TASK[1]:
-            evidence += f", with {tasks:.1f} tasks runnable on average, as a single thread that never rests does"
+            evidence += f", with {tasks:.1f} tasks runnable on average, which indicates one busy thread"
         elif math.isnan(tasks) and percent >= max(100 * _NEARLY_ALL, 1.5 * node_percent):
             evidence += ", all that one thread can use"  # without the load, only a container that dominates counts
         else:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tempfile
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import MutableMapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -49,7 +49,7 @@ class LabProject:
         self._load_facts: dict[str, Any] = {}
         self._automatic_users: int | None = None
         self._advised_users: int | None = None
-        self._parameters: Mapping[str, Any] = {}
+        self._parameters: MutableMapping[str, Any] = {}
 
     def start_example(self) -> None:
         """Start the example afresh, unless the lab measures the user's project."""
@@ -93,7 +93,7 @@ class LabProject:
         """Replace the passwords and tokens in a command or a request with asterisks."""
         return mask_secrets(redact_passwords(text))
 
-    def _find_api(self, stack: ComposeCluster, parameters: Mapping[str, Any]) -> BackendApi:
+    def _find_api(self, stack: ComposeCluster, parameters: MutableMapping[str, Any]) -> BackendApi:
         """Restore the settings and CPU limits that an aborted run left, and find the parameters that are None."""
         saved_settings.restore_cpu_limits(stack)
         saved_settings.restore_replication_settings(stack)

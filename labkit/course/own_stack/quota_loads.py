@@ -16,6 +16,7 @@ from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.lab_project import READ_TARGETS, get_primary_name
 from labkit.course.own_stack.read_comparison import QUERIES, get_load_facts
 from labkit.course.own_stack.read_loads import ReadLoads
+from labkit.course.read_finding import is_valid
 from labkit.errors import Declined, LabkitError, RunNotFound
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.measuring.notebook_runs import LABELS_WITHOUT_VERDICT, record_after_cell
@@ -54,6 +55,8 @@ def plan_quota(first_loads: Mapping[str, Run]) -> QuotaPlan:
     if not (measured := [query for query in percents if percents[query] >= 0]):  # NaN if it was not measured
         raise Declined("the primary's CPU use was not measured")
     load = loads[query := max(measured, key=percents.__getitem__)]
+    if not is_valid(load):
+        raise Declined(f"the first load of {query} is not valid, so its CPU use does not show what quota fits")
     used_cpus = percents[query] / 100
     cpus = max(_MIN_QUOTA_CPUS, round(_QUOTA_SHARE * used_cpus, 2))
     if cpus > _MAX_QUOTA_SHARE * used_cpus:
@@ -96,7 +99,8 @@ class QuotaLoads(ReadLoads):
         first_loads = self._open_step("before")
         stored = self._open_quota_runs(first_loads)
         if step == "after" and not stored:
-            return None  # the cell of the first step has said why
+            print_notice("No load with a CPU quota has followed the first loads, so there is none after the move.")
+            return None
         plan = plan_quota(first_loads)
         request = self.wait_for_backend(api.define_reads)[QUERIES.index(plan.query)]
         served_by = read_check.find_serving_nodes(stack, [request])["served_by"].iloc[0]

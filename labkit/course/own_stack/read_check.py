@@ -26,6 +26,7 @@ SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0)::float8, coalesce(sum(
 FROM pg_stat_user_tables"""
 _WINDOW_S, _PAUSE_S = 1.1, 0.02
 _AGREEING_WINDOWS, _MAX_WINDOWS = 3, 11
+_MAX_ROW_SPREAD = 4  # A window misses the rows that its sessions have not reported yet.
 _MIN_SCANS = 0.4  # per request; below 1, because a window's last scans are reported in the next one
 
 
@@ -67,8 +68,16 @@ def _measure_request(groups: _Sessions, request: ApiRequest, background: pd.Seri
         windows[-1][LATENCY_S] = 1 / requests_per_s - _PAUSE_S
         last = windows[-_AGREEING_WINDOWS:]
         if len(last) == _AGREEING_WINDOWS and len(set(map(_name_server, last))) == 1:
-            return pd.DataFrame(last).median()
-    return pd.DataFrame(windows).median()
+            return _combine_windows(last)
+    return _combine_windows(windows)
+
+
+def _combine_windows(windows: Sequence[pd.Series[float]]) -> pd.Series[float]:
+    """Return the medians. Scanned rows that are missing from a window are late reports of another request."""
+    table = pd.DataFrame(windows)
+    medians = table.median()
+    medians[SCANNED_ROWS] = min(medians[SCANNED_ROWS], _MAX_ROW_SPREAD * table[SCANNED_ROWS].min())
+    return medians
 
 
 def _measure_window(groups: _Sessions, request: ApiRequest | None = None) -> tuple[pd.Series[float], float]:

@@ -43,7 +43,11 @@ class ReadLimits:
 
     def list_explanations(self) -> list[str]:
         """List the facts about costly requests, and what would raise the known limits."""
-        by_remedy = group_by(self._limits, lambda key: _suggest_remedy(self._limits[key], self._usages[key]))
+        scanning = request_costs.list_scanning_queries(self._facts)
+        by_remedy = group_by(
+            self._limits,
+            lambda key: _suggest_remedy(self._limits[key], self._usages[key], scans_table=key[0] in scanning),
+        )
         advice = [
             f"What would probably raise the throughput{self._name_loads(keys)}: {remedy}."
             for remedy, keys in by_remedy.items()
@@ -83,17 +87,21 @@ def _name_limit(limit: Saturation) -> str:
     return limit.resource
 
 
-def _suggest_remedy(limit: Saturation, usage: LoadUsage) -> str:
+def _suggest_remedy(limit: Saturation, usage: LoadUsage, *, scans_table: bool) -> str:
+    """Name what would raise a limit; "" if the limit is unknown, and the query has no known fault."""
     is_node = limit.node in usage.nodes
+    if scans_table and (is_node or not limit.resource):
+        return "an index that the query can use"
     match limit.kind:
         case "quota":
             return "more replicas, or a higher quota" if is_node else f"a higher CPU limit for {limit.node}"
         case "one core":
-            return f"more worker processes in {limit.node}"
+            has_spare_core = usage.cpu is not None and usage.cpu.idle >= 1
+            return f"more worker processes in {limit.node}" + ("" if has_spare_core else ", and cores for them")
         case "generator":
-            return "`processes=2` in the lab's call of `load_test`"
+            return "more load generators, which the option `processes` of `load_test` starts"
         case "machine" if limit.node == OTHER_PROGRAMS:
-            return "closing other programs"
+            return "closing other programs, or more cores if the backend is one of them"
         case "machine":
-            return "cheaper queries, or replicas with CPU of their own" if is_node else "more cores for the backend"
+            return "cheaper queries, or replicas with CPU of their own" if is_node else "more cores"
     return ""

@@ -13,7 +13,6 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal import paths
-from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import is_interactive_notebook, is_unattended_notebook, print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.cluster import Cluster
@@ -46,7 +45,8 @@ class ReadLoads(LabProject):
     def prepare_loads(self, stack: Cluster, api: BackendApi, step: str, pair: int = 1) -> Iterator[ApiRequest]:
         """Move the reads, check their nodes, warm the backend up, and yield each query after a fresh login.
 
-        Pass the run of each query to `record_load`. No kill is allowed until the loop has ended.
+        Pass the run of each query to `record_load`. No kill is allowed until the loop has ended. If the notebook's
+        variable `vus` is "auto", it becomes a number before the first query.
         """
         is_first_step = (step, pair) == ("before", 1)
         if pair == 1:
@@ -55,12 +55,13 @@ class ReadLoads(LabProject):
         requests = self.wait_for_backend(api.define_reads)
         if not (is_first_step and self._reuse_loads_without_replicas(stack, requests)):
             self._load_facts = self._read_facts(stack, api)
-            if is_first_step:
-                self._automatic_users = self._advised_users = None
+            if not is_first_step and self._parameters["vus"] == AUTO:  # the kernel has restarted since the choice
+                self._parameters["vus"] = self._open_step("before")[QUERIES[0]].parameter("vus", int)
             if step == "after":
                 self._warn_about_changes()
             self.check_reads(stack, requests, step, stop=self._parameters["check_reads"])
             if is_first_step:
+                self._advised_users = None
                 for sentence in request_costs.describe_costs({step: self._load_facts}):  # may explain an overload
                     print_notice(sentence)
             self._warm_up(requests, probe=is_first_step)
@@ -71,12 +72,6 @@ class ReadLoads(LabProject):
             self._warn_about_overload(self._open_step(step, pair))
         if pair == 1:
             self._unfinished_steps.discard(step)
-
-    def resolve_users(self, vus: int | str) -> int:
-        """Return `vus`, or for "auto" the number that the lab has chosen for the first loads."""
-        if vus != AUTO:
-            return int(vus)
-        return self._automatic_users or self._open_step("before")[QUERIES[0]].parameter("vus", int)
 
     def _move_reads(self, stack: Cluster, step: str) -> None:
         command = self._parameters["move_reads"]
@@ -124,8 +119,7 @@ class ReadLoads(LabProject):
 
     def _warn_about_changes(self) -> None:
         first = self._open_step("before")[QUERIES[0]]
-        current = {**self._parameters, **self._load_facts, "vus": self.resolve_users(self._parameters["vus"])}
-        for warning in read_comparison.describe_changed_conditions(first, current):
+        for warning in read_comparison.describe_changed_conditions(first, {**self._parameters, **self._load_facts}):
             print_notice(f"Warning: {warning}")
 
     def check_reads(self, stack: Cluster, requests: Sequence[ApiRequest], step: str, *, stop: bool) -> pd.DataFrame:
@@ -146,13 +140,15 @@ class ReadLoads(LabProject):
         return table.rename(columns={group: f"scans per request, {group}" for group in READ_TARGETS.values()})
 
     def _warm_up(self, requests: Sequence[ApiRequest], *, probe: bool) -> None:
-        chooses_users, duration_s = probe and self._parameters["vus"] == AUTO, self._parameters["duration_s"]
-        vus = capacity.MAX_AUTO_USERS if chooses_users else self.resolve_users(self._parameters["vus"])
+        # If the first loads are repeated, the stack may have changed, so the lab replaces its own earlier choice.
+        chooses_users = probe and self._parameters["vus"] in (AUTO, self._automatic_users)
+        vus = capacity.MAX_AUTO_USERS if chooses_users else int(self._parameters["vus"])
+        duration_s = self._parameters["duration_s"]
         for request in requests:
             capacity.warm_up(request, vus, duration_s)
         if chooses_users:
-            self._automatic_users = capacity.choose_users(requests, duration_s)
-            print_notice(f"The lab has chosen {format_quantity(self._automatic_users, 'user')} for all read loads.")
+            self._parameters["vus"] = self._automatic_users = capacity.choose_users(requests, duration_s)
+            print_notice(f"The lab has set vus = {self._automatic_users} for all read loads.")
         elif probe and (overload := failed_requests.predict_overload(requests, vus, duration_s)):
             if self._stops_at_overload():
                 raise overload.to_error()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, MutableMapping
 from typing import Any
 
 from labkit._internal.progress import is_unattended_notebook, print_notice
@@ -23,7 +23,7 @@ class SavedNotebookSupport(LossExperiments):
 
     count_scans = staticmethod(read_comparison.count_scans)
 
-    def prepare(self, stack: ComposeCluster, parameters: Mapping[str, Any]) -> BackendApi:
+    def prepare(self, stack: ComposeCluster, parameters: MutableMapping[str, Any]) -> BackendApi:
         """Check the stack, restore the settings that an aborted run left, and find the parameters that are None."""
         self.check_stack(stack)
         print_notice(

@@ -6,7 +6,7 @@ Its other methods are inherited, in the lab's order, from `lab_project`, `read_l
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableMapping
 from typing import Any
 
 from labkit._internal.number_formatting import (
@@ -37,7 +37,8 @@ _ADD_REPLICAS = make_text_remedy(
 )
 _QUOTA_NOTE = (
     "The quota imitates small servers that each have CPU of their own. This is one pair of short loads, so the change "
-    "is a rough figure, without a confidence interval."
+    "is a rough figure. Two replicas can gain over 100 % if each has fewer connections than the primary had, because "
+    "a request then costs less CPU."
 )
 
 
@@ -47,7 +48,7 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
     `name` is the project to measure: `project`, or `example` if that is empty. `modes` lists the loss experiments.
     """
 
-    def find_backend(self, stack: ComposeCluster, parameters: Mapping[str, Any]) -> BackendApi:
+    def find_backend(self, stack: ComposeCluster, parameters: MutableMapping[str, Any]) -> BackendApi:
         """Check that the first loads can run, for which a primary suffices, and find the parameters that are None."""
         if parameters["repeats"] > 1 and not self._is_example:
             _check_repeatable(stack, parameters)
@@ -93,10 +94,11 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
     def show_finding(self, reads: ReadComparison) -> None:
         """Display the finding on the reads and the kills, and a chart of the reads."""
         limits = ReadLimits(reads.pairs[0])
-        sentences = [reads.describe_throughput(), reads.describe_primary(), self._summarize_losses()]
+        sentences = [reads.describe_throughput(), reads.describe_primary()]
         sentences.insert(0 if limits.is_labkit_a_limit else 1, limits.summarize())
         if with_quota := self._open_quota_pair(reads):
-            sentences.insert(2, describe_quota_comparison(with_quota))
+            sentences.append(describe_quota_comparison(with_quota))
+        sentences.append(self._summarize_losses())
         display_outputs([lab_report.build_finding(sentences, self._name_runs(reads)), *reads.chart().to_cell_outputs()])
 
     def _name_runs(self, reads: ReadComparison) -> dict[str, Run]:

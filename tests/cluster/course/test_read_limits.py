@@ -2,13 +2,14 @@
 
 import types
 
+import pandas as pd
 import psycopg
 import pytest
 
 import labkit
 from labkit.analysis.frames.saturation_rules import Saturation
 from labkit.course.lab_job import LabJob
-from labkit.course.own_stack import quota_loads, read_limits, request_costs
+from labkit.course.own_stack import quota_loads, read_check, read_limits, request_costs
 from labkit.course.own_stack.read_comparison import QUERIES, ReadComparison
 from labkit.errors import Declined
 
@@ -62,6 +63,11 @@ def test_a_table_scan_and_a_connection_for_each_request_are_blamed_on_the_right_
     assert "large table before the move" in scan
 
 
+def test_late_reports_of_a_search_are_not_blamed_on_the_next_request():
+    windows = [pd.Series({"scanned_rows": rows}) for rows in (90_000.0, 40_000.0, 0.0)]
+    assert read_check._combine_windows(windows)["scanned_rows"] == 0
+
+
 @pytest.mark.parametrize(("count", "is_reported"), [(5, False), (8, True)])
 def test_clearly_more_connections_after_the_move_are_reported(loads, count, is_reported):
     reads = ReadComparison(
@@ -81,13 +87,13 @@ UNKNOWN = Saturation("unknown", "", "nothing that was measured was saturated")
 @pytest.mark.parametrize(
     ("limits", "summary", "remedy"),
     [
-        ([ONE_CORE] * 4, "was probably a single thread of api.", "more worker processes in api."),
+        ([ONE_CORE] * 4, "was probably a single thread of api.", "more worker processes in api"),
         ([QUOTA, ONE_CORE] * 2, "pg1 before the move, and a single thread of api after the move.", "more replicas"),
         (
             [GENERATOR] * 2 + [QUOTA, UNKNOWN],
             "generator for get-user, and the CPU quota of pg1 for search-users before "
             "the move; it is unknown for search-users after the move.",
-            "processes=2",
+            "`processes`",
         ),
         ([UNKNOWN] * 4, "The limit is unknown: nothing that was measured was saturated.", None),
     ],
@@ -105,6 +111,9 @@ def test_the_quota_is_a_third_of_the_busier_query_and_must_limit_the_primary(ser
     light = labkit.load_test(servers, LOOK_UP, vus=1, think_s=0.2, duration_s=2.5, setup="none")
     with pytest.raises(Declined, match="would hardly limit it"):
         quota_loads.plan_quota({"get-user": light})
+    failed = labkit.load_test(servers, FAILING, vus=4, duration_s=2.5, setup="none")
+    with pytest.raises(Declined, match="not valid"):
+        quota_loads.plan_quota({"get-user": light, "search-users": failed})
     heavy = labkit.load_test(servers, SCAN, vus=4, duration_s=2.5, setup="none")
     plan = quota_loads.plan_quota({"get-user": light, "search-users": heavy})
     used_cpus = heavy.resources().query("node == 'pg1'").cpu_percent.mean() / 100

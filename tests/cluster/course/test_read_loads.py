@@ -79,7 +79,7 @@ def load(lab, stack, api, parameters):
         for request in lab.prepare_loads(stack, api, step):
             if search and request.name == "search-users":
                 api.routes[request.name] = search
-            size = {"vus": lab.resolve_users(parameters["vus"]), "duration_s": parameters["duration_s"]}
+            size = {name: parameters[name] for name in ("vus", "duration_s")}
             lab.record_load(labkit.load_test(stack, request, label=lab.label_load(step), **size))
 
     return load_reads
@@ -106,7 +106,7 @@ def test_auto_chooses_users_that_fit_the_slower_query_and_uses_them_on_both_side
     api.routes |= {"get-user": limit_rate(150), "search-users": limit_rate(20)}
     parameters |= {"vus": "auto", "duration_s": 2}
     load("before")
-    lab._automatic_users = None  # as after a kernel restart
+    parameters["vus"] = "auto"  # as after a kernel restart
     api.routes["search-users"] = limit_rate(100)
     load("after")
     reads = lab.open_comparison()
