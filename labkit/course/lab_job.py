@@ -8,7 +8,7 @@ import os
 import secrets
 import sys
 import zlib
-from collections.abc import Mapping, MutableMapping, Sequence
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from typing import Any
 
 import psutil
@@ -27,7 +27,7 @@ from labkit.clusters.providers.provider_metadata import (
     find_cluster_name_problems,
 )
 from labkit.clusters.system import local_ports
-from labkit.course import lab_report, read_finding
+from labkit.course import kill_finding, lab_report, read_finding
 from labkit.course.lab_parameters import LAB_PARAMETERS, LabParameters, OwnStackLab
 from labkit.course.own_stack import example_stack
 from labkit.course.own_stack.example_stack import DEFAULT_URL
@@ -41,6 +41,7 @@ _RESERVATIONS: dict[tuple[ProviderName, str], _Reservation] = {}
 """What this process has reserved, by provider and name. A kernel that runs a lab again keeps its reservation."""
 _FINISHED_WITHOUT_SERVERS: list[_Reservation] = []
 """The reservations released since the last `start_lab` whose servers the lab had deleted."""
+_FILE_BACKENDS = ("agg", "cairo", "pdf", "pgf", "ps", "svg", "template")
 _SERVER_ERRORS = (BadInput, ClusterError, LoadError, psycopg.OperationalError, OSError)
 
 
@@ -63,6 +64,7 @@ def start_lab(number: int) -> LabJob:
     if progress.is_interactive_notebook():
         for callback in (_explain_deleted_cluster, scroll_to_error):
             sys.modules["IPython"].get_ipython().events.register("post_run_cell", callback)
+    _show_figures_inline()
     p = LAB_PARAMETERS[number].check_variables(namespace)
     key = _choose_reserved_name(p)
     if key not in _RESERVATIONS and PROVIDER_DECLARATIONS[key[0]].owns_servers:
@@ -73,6 +75,13 @@ def start_lab(number: int) -> LabJob:
         elif not p.project or "check_reads" not in namespace:  # a copy of the lab from 0.6.0 cannot find its backend
             namespace["url"] = DEFAULT_URL
     return LabJob(key, p.fail_if, p.label_variables(namespace))
+
+
+def _show_figures_inline() -> None:
+    """Make `plt.show()` reach the notebook although the job has chosen a backend for files, as with MPLBACKEND=Agg."""
+    shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
+    if getattr(shell, "kernel", None) and os.environ.get("MPLBACKEND", "").lower() in _FILE_BACKENDS:
+        shell.run_line_magic("matplotlib", "inline")  # type: ignore[union-attr]
 
 
 class LabJob:
@@ -98,8 +107,25 @@ class LabJob:
         display_outputs(read_finding.chart_comparisons(runs).to_cell_outputs())
         display_outputs(build_cpu_shares_chart(runs).to_cell_outputs())
 
-    def show_warnings(self, runs: Mapping[str, Run]) -> None:
-        """Display each warning of the named `runs` once, with the runs that it concerns; nothing if there is none."""
+    def label_kill(self, mode: str) -> str:
+        """Return the label by which `describe_kill` later finds a write load in this replication mode."""
+        return kill_finding.label_kill(self._key[1], mode)
+
+    def describe_kill(self, run: Run, mode: str) -> list[str]:
+        """Return sentences on the run's commits without a replica, and on the newest stored kill in the other mode."""
+        sentences = [
+            kill_finding.describe_isolated_commits(run, mode),
+            kill_finding.cite_other_mode(self._key[1], mode),
+        ]
+        return [sentence for sentence in sentences if sentence]
+
+    def show_warnings(self, runs: Mapping[str, Run] | None = None) -> None:
+        """Display each warning of the named `runs` once, with the runs that it concerns; nothing if there is none.
+
+        The default is the runs since `start_lab`, by their labels. Of runs with the same name, the newest counts.
+        """
+        if runs is None:
+            runs = {run.label or str(run.parameters.get("workload", run.id)): run for run in self._open_own_runs()}
         display_outputs(lab_report.build_warnings(runs))
 
     def finish(self) -> None:
@@ -107,9 +133,12 @@ class LabJob:
         if reserved := _RESERVATIONS.pop(self._key, None):
             reserved.release()
         if self._fail_if != "never":
-            for run in notebook_runs.open_runs(notebook_runs.list_finished_runs()[self._earlier_runs :]):
+            for run in self._open_own_runs():
                 if run.label not in notebook_runs.LABELS_WITHOUT_VERDICT:
                     catalogue.verdicts(run, self._fail_if)
+
+    def _open_own_runs(self) -> Iterator[Run]:
+        return notebook_runs.open_runs(notebook_runs.list_finished_runs()[self._earlier_runs :])
 
 
 class _Reservation:

@@ -152,16 +152,23 @@ def split_report(report):
         pytest.param("ANY 1", False, "docker", marks=[needs("docker"), pytest.mark.before_release]),
     ],
 )
-def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, tmp_path, mode, loses, provider):
+def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, tmp_path, monkeypatch, mode, loses, provider):
     checks = f"assert audit.acknowledged > 0 and (audit.lost > 0) == {loses}, audit"
     checks += "\nassert writes.run.parameters['vus'] == 3"
-    if provider == "docker":  # on embedded servers, the rows lost with async show that a replica was disconnected
-        checks += "\nassert positions.received_bytes[lagging[0].name] < positions.received_bytes.max(), positions"
+    checks += "\nassert positions.received_bytes[replicas[0].name] < positions.received_bytes.max(), positions"
+    checks += "\nassert list(labkit.frames.faults(writes.run).what) == ['disconnect pg2', 'disconnect pg3', 'kill pg1']"
+    other_mode = "FIRST 1" if mode == "async" else "async"
+    checks += (
+        f"\nassert f'{{audit.lost:,}} of {{audit.acknowledged:,}}' in job.describe_kill(writes.run, {other_mode!r})[-1]"
+    )
+    if (mode, provider) == ("async", "embedded"):
+        monkeypatch.setenv("MPLBACKEND", "Agg")  # as in many batch jobs
     assert execute(FAILOVER, checks, mode=mode, vus=3, duration_s=1, lag_s=1) == 1
     (lost,) = labkit.collect(tmp_path).query("measure == 'lost rows'").itertuples()
     assert (lost.value > 0, lost.mode, lost.series) == (loses, mode, "insert, promoted node")
     finding, conditions, evidence = split_report(check_hand_in(tmp_path / "out.ipynb", 1))
     assert f", {lost.value:,.0f} of " in finding
+    assert ("commits went on" if mode == "async" else "commits stopped") in finding
     assert mode in conditions
     standby_names = "" if mode == "async" else f"{mode} (pg1, pg2, pg3)"
     assert f"SET synchronous_standby_names = '{standby_names}';" in evidence
@@ -179,7 +186,10 @@ assert labkit.frames.faults(reads.run).what.tolist() == [f"kill {victim.name}"]
 assert latency.p50_ms[25] >= 50, latency
 """
     assert execute(OWN_EXPERIMENT, checks, users=50_000, vus=4, duration_s=1) == 4
-    check_hand_in(tmp_path / "out.ipynb", 4)
+    report = check_hand_in(tmp_path / "out.ipynb", 4)
+    assert "has not yet flushed" in report
+    if labkit.collect(tmp_path)["disturbed"].any():
+        assert "Other programs" in report
 
 
 @needs("docker")
@@ -195,9 +205,6 @@ assert set(cpu.index) == {"backend", "db-primary", "db-replica-1", "db-replica-2
 assert scans["before"].idxmax() == scans["after"].idxmin() == "db-primary", scans
 assert cpu.drop("backend").iloc[:, 0].idxmax() == cpu.drop("backend").iloc[:, 1].idxmin() == "db-primary", cpu
 assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
-quota_runs = lab._open_quota_pair(reads)
-assert len(quota_runs) == 2 and len({run.parameters["vus"] for run in quota_runs.values()}) == 1, quota_runs
-assert "quota of" in labkit.frames.saturation(quota_runs).text[0], labkit.frames.saturation(quota_runs).text[0]
 """
     project, notebook = f"lab-4-test-{os.getpid()}", nbformat.read(OWN_STACK, as_version=4)
     for cell in notebook.cells:  # leave alone an example that the developer has running
@@ -213,11 +220,16 @@ assert "quota of" in labkit.frames.saturation(quota_runs).text[0], labkit.frames
     finally:
         down = ["docker", "compose", "--project-name", project, "down", "--volumes", "--timeout=0"]
         subprocess.run(down, cwd=labkit.example_stack_folder(), capture_output=True, check=True)
-    assert images_in_exports(executed) == 5
     collected = labkit.collect(tmp_path).query("notebook == 'out.ipynb'")
+    with_quota = collected.query("measure == 'requests/s' and series.str.contains('with a quota')")
+    # On a very busy machine, the primary can use so little CPU that the lab declines to limit it.
+    assert len(with_quota) == (0 if "would hardly limit it" in nbformat.writes(executed) else 2)
+    assert with_quota["series"].str.contains("CPU each").all()
+    pictures = 7 if len(with_quota) else 6
+    assert images_in_exports(executed) == pictures + 1  # the hand-in omits the bars of the first loads
     assert {"get-user, before", "search-users, after", "register, promoted node, ANY 1"} <= set(collected["series"])
     assert collected.query("series == 'register, async'")[["vus", "vus_of_run"]].iloc[0].tolist() == [20, 3]
-    report = check_hand_in(tmp_path / "out.ipynb", 5)
+    report = check_hand_in(tmp_path / "out.ipynb", pictures)
     for text in ("| wal_level | replica |", "| max_wal_senders | 10 |", "synchronous_standby_names = 'ANY 1 (\""):
         assert text in report
     assert list_losses(report) == [(True, "promoted node"), (False, "promoted node")]
@@ -227,6 +239,10 @@ assert "quota of" in labkit.frames.saturation(quota_runs).text[0], labkit.frames
     )
     finding, conditions, evidence = split_report(report)
     assert "rows in the table users" in conditions
+    assert re.search("[Tt]he limit (was|is)", finding)
+    assert ("With a quota of" in finding) == bool(len(with_quota))
+    assert "With all replicas disconnected" in finding
+    assert "asynchronous commits went on, and synchronous commits stopped" in finding
     rates = collected.query("measure == 'requests/s'").set_index("series")["value"].map(format_number)
     for query in ("get-user", "search-users"):
         before, after = rates[f"{query}, before"], rates[f"{query}, after"]
@@ -234,7 +250,7 @@ assert "quota of" in labkit.frames.saturation(quota_runs).text[0], labkit.frames
         assert f"{query}, after {after}" in finding  # the chart's alternative text
         assert f"| per second | {before} | {after} |" in evidence
     prose = " ".join(paragraph.text for paragraph in render_on_github(report)("p"))  # without the list of warnings
-    assert sum(any(map(str.isalpha, word)) for word in prose.split()) <= 250
+    assert sum(any(map(str.isalpha, word)) for word in prose.split()) <= 300
 
 
 def list_losses(report):
@@ -281,7 +297,7 @@ assert labkit.StackLab(project, url, mode, allow_undo=False, example="").tabulat
     with running(UNPUBLISHED, tmp_path / "stack", backend=True) as project:
         own = {"project": project.name, "check_reads": False, "move_reads_back": f"echo >>{tmp_path}/moves"}
         run_with_papermill(notebook, checks, tmp_path, move_reads=":", vus=2, duration_s=3, writers=2, write_s=1, **own)
-    report = check_hand_in(tmp_path / "out.ipynb", 3)
+    report = check_hand_in(tmp_path / "out.ipynb", 4)
     assert "its rows came back" in report
     assert "Warning: the wrong nodes served" in report
     assert (tmp_path / "moves").read_text().count("\n") == 5  # the discovery, the first load, and three experiments
@@ -302,4 +318,7 @@ assert recovered == 7
     finally:
         labkit.down("lab-by-hand", purge=True)
     assert images_in_exports(executed) == 2
-    assert "7 of 7 orders are back" in check_hand_in(tmp_path / "out.ipynb", 2)
+    report = check_hand_in(tmp_path / "out.ipynb", 2)
+    for text in ("7 of 7 orders are back", " -R -C -S pg2", "CREATE PUBLICATION", "CREATE SUBSCRIPTION", "pg_dump -d"):
+        assert text in report
+    assert not re.search(r"password=\w", (tmp_path / "out.ipynb").read_text())

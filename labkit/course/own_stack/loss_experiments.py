@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import pandas as pd
 
@@ -17,6 +17,7 @@ from labkit.clusters.providers.compose import checks, managers, saved_settings
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.project import find_mount
 from labkit.clusters.providers.compose.replication import get_control
+from labkit.course import kill_finding
 from labkit.course.own_stack import failover_evidence
 from labkit.course.own_stack.failed_requests import FIX_REQUESTS
 from labkit.course.own_stack.lab_project import MODES, get_primary_name
@@ -37,7 +38,6 @@ _SETTINGS_PENDING = (
     "restores yours; without one, the lab's next run does."
 )
 NO_LOSS_WARNING = "**Warning: the homework needs an experiment that loses rows. Check `table` and `key_column`.**"
-_MODE_NAMES = {"async": "asynchronous replication", "keep": "the stack's own mode"}
 
 
 class LossExperiments(ReadLoads):
@@ -188,23 +188,36 @@ class LossExperiments(ReadLoads):
         return {mode: self.open_run(mode) for mode in self.tabulate_losses().dropna().index}
 
     def _summarize_losses(self) -> str:
-        """Describe the leading audit of each mode in one sentence."""
-        clauses = []
-        for mode, run in self._open_audited_runs().items():
+        """Describe the leading audit of each mode in one sentence, and in another the commits without a replica."""
+        clauses, runs = [], self._open_audited_runs()
+        for mode, run in runs.items():
             result = run.audits().query("leading").iloc[0]
-            name = _MODE_NAMES.get(mode, f"synchronous replication (`{mode}`)")
+            name = kill_finding.name_mode(mode)
             clause = f"{result['lost']:,} of {result['acknowledged']:,} acknowledged rows with {name}"
             if _ended_without_promotion(run):
                 clause += " (until the old primary's restart)"
             if mode not in self.modes:
                 clause += f" in a separate run on {result['time']:%Y-%m-%d}"
             clauses.append(clause)
-        kill = (
-            "Killing the primary"
-            if "keep" in self.list_reported_modes()
-            else "With replicas made to lag, killing the primary"
-        )
-        return f"{kill} lost {', and '.join(clauses)}." if clauses else "No kill has a valid audit."
+        if not clauses:
+            return "No kill has a valid audit."
+        if all(map(kill_finding.find_isolation_s, runs.values())):
+            kill = "With all replicas disconnected, killing the primary"
+        elif "keep" in self.list_reported_modes():
+            kill = "Killing the primary"
+        else:
+            kill = "With replicas made to lag, killing the primary"
+        return " ".join([f"{kill} lost {', and '.join(clauses)}.", *_describe_isolated_commits(runs)])
+
+
+def _describe_isolated_commits(runs: Mapping[str, Run]) -> list[str]:
+    """Return a sentence on what each mode's commits did after the last disconnection; empty if no run shows it."""
+    clauses = [
+        f"{'asynchronous' if mode == 'async' else 'synchronous'} commits {verdict}"
+        for mode, run in runs.items()
+        if (verdict := kill_finding.judge_isolated_commits(run, mode))
+    ]
+    return [f"Without a replica, {', and '.join(dict.fromkeys(clauses))}."] if clauses else []
 
 
 def check_streaming(stack: ComposeCluster) -> None:

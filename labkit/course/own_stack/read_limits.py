@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from labkit._internal.number_formatting import join_with_and
 from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
@@ -77,7 +76,7 @@ class ReadLimits:
             query if len(of_query) > 1 else f"{query} {of_query[0][1]} the move"
             for query, of_query in group_by(keys, lambda key: key[0]).items()
         ]
-        return f" for {join_with_and(names)}"
+        return " for " + " and for ".join(names)
 
 
 def _name_limit(limit: Saturation) -> str:
