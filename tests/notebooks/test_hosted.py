@@ -185,6 +185,7 @@ def statuses(home: Path) -> list[str]:
     return [store.open(path).status for path in store.paths()]
 
 
+@pytest.mark.before_release
 def test_every_lesson_renders_its_figures_with_only_the_wheel_installed(
     hosted: Path, homes: dict[int, Path], tmp_path: Path
 ) -> None:

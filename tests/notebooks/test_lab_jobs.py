@@ -192,6 +192,7 @@ def test_two_examples_of_lab_4_run_at_once_and_that_of_a_killed_job_is_removed(s
     assert not example_stack.has_containers_or_volumes(names[1])
 
 
+@pytest.mark.before_release
 def test_kernel_can_run_a_lab_again_also_after_a_restart_and_fail_if_covers_only_the_last_pass(tmp_path):
     _, parameters, start, last = (cell.source for cell in shorten_lab(BY_HAND, "labkit.up(").cells)
     parameters += '\ncluster_name, fail_if = "job-again", "invalid"'

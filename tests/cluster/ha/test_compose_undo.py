@@ -223,6 +223,7 @@ def test_cycle_on_containers_of_docker_run_after_the_edits_that_check_names(run_
     assert {path.stat().st_uid for path in (tmp_path / "second/data/base").rglob("*")} == {1001}
 
 
+@pytest.mark.before_release
 def test_failed_undo_rolls_back_killed_undo_resumes_and_the_manual_rebuilds(tmp_path, monkeypatch, capsys):
     names = {"primary": "db-primary", "replicas": ("db-replica-1", "db-replica-2"), "application_names": {}}
     with running(dataclasses.replace(UNPUBLISHED, user="postgres", slots=False, **names), tmp_path) as project:
