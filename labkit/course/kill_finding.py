@@ -11,6 +11,7 @@ from labkit.analysis.frames.block_timeline import tabulate_operations
 from labkit.errors import RunError
 from labkit.kit.measuring.notebook_runs import SERIES_NAMES
 from labkit.results import run_labels
+from labkit.results.schema.events import UserOperation
 from labkit.results.store import Run, read_run
 
 _SYNCHRONOUS_MODES = ("ANY 1", "FIRST 1")
@@ -44,7 +45,9 @@ def judge_isolated_commits(run: Run, mode: str) -> Literal["went on", "stopped",
     # A disconnection is recorded at the reload, which the WAL receiver outlives for a moment.
     from_s = (isolated_s + kill_s) / 2
     had_time_to_commit = kill_s - from_s > max(_MIN_STALL_S, 2 * acknowledged["latency_ms"].median() / 1000)
-    return "stopped" if had_time_to_commit and not acknowledged["second"].between(from_s, kill_s).any() else ""
+    # A commit whose wait a timeout has cancelled is acknowledged long after it was sent.
+    acknowledged_s = acknowledged["second"] + acknowledged["latency_ms"] / 1000
+    return "stopped" if had_time_to_commit and not acknowledged_s.between(from_s, kill_s).any() else ""
 
 
 def describe_isolated_commits(run: Run, mode: str) -> str:
@@ -72,7 +75,14 @@ def cite_other_mode(cluster_name: str, mode: str) -> str:
     ]
     for path, other in sorted(stored, key=lambda each: each[0].name, reverse=True):
         with contextlib.suppress(RunError, IndexError):  # an interrupted lab has no audit
-            audit = read_run(path).audits().query("leading").iloc[0]
+            run = read_run(path)
+            audit = run.audits().query("leading").iloc[0]
             lost = f"{audit['lost']:,} of {audit['acknowledged']:,} acknowledged rows"
-            return f"In a separate run on {audit['time']:%Y-%m-%d}, {name_mode(other)} lost {lost}."
+            cause = ", with the stale replica promoted" if audit["node"] in _list_disconnected(run)[:-1] else ""
+            return f"In a separate run on {audit['time']:%Y-%m-%d}{cause}, {name_mode(other)} lost {lost}."
     return ""
+
+
+def _list_disconnected(run: Run) -> list[str]:
+    """Return the names of the replicas that were disconnected during a run, in that order."""
+    return [name for event in run.events_of(UserOperation) if event.verb == "disconnect" for name in event.targets]

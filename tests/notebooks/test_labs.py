@@ -319,6 +319,7 @@ assert recovered == 7
         labkit.down("lab-by-hand", purge=True)
     assert images_in_exports(executed) == 2
     report = check_hand_in(tmp_path / "out.ipynb", 2)
-    for text in ("7 of 7 orders are back", " -R -C -S pg2", "CREATE PUBLICATION", "CREATE SUBSCRIPTION", "pg_dump -d"):
+    commands = ("wal_level = ", " -R -C -S pg2", "CREATE PUBLICATION", "CREATE SUBSCRIPTION", "pg_dump -d")
+    for text in ("7 of 7 orders are back", *commands):
         assert text in report
     assert not re.search(r"password=\w", (tmp_path / "out.ipynb").read_text())

@@ -10,7 +10,7 @@ import pandas as pd
 from labkit._internal import paths
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import disconnection, sql
+from labkit.clusters import disconnection, sql, topology
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose import checks, managers, saved_settings
@@ -36,6 +36,9 @@ _RESTORE_BACKEND = make_text_remedy(
 _SETTINGS_PENDING = (
     "The lab's replication settings are still in place. After a failover, `stack.undo_failover(discard_writes=True)` "
     "restores yours; without one, the lab's next run does."
+)
+_KEPT_STREAMING = (
+    "Warning: {replica} could not be disconnected. It kept streaming, so the modes did not get the same fault."
 )
 NO_LOSS_WARNING = "**Warning: the homework needs an experiment that loses rows. Check `table` and `key_column`.**"
 
@@ -141,6 +144,12 @@ class LossExperiments(ReadLoads):
             raise BadInput(f"{request.name} cannot be audited: {result.reason}", remedy=FIX_REQUESTS)
 
     @staticmethod
+    def order_replicas(stack: Cluster) -> list[Node]:
+        """Return the replicas, each before its upstream, so that a quorum can commit until the last is disconnected."""
+        upstreams = topology.read_upstreams(stack.nodes)
+        return sorted(stack.replicas(), key=lambda replica: -len(topology.list_upstream_chain(replica, upstreams)))
+
+    @staticmethod
     @contextlib.contextmanager
     def disconnect(replicas: Sequence[Node], *, or_stop: bool) -> Iterator[None]:
         """Disconnect replicas, and reconnect them only if the with-block fails.
@@ -157,7 +166,7 @@ class LossExperiments(ReadLoads):
                         replica.stop()
                         at_end.callback(replica.start)
                     else:
-                        print_notice(f"Warning: {replica.name} could not be disconnected.", in_hand_in=True)
+                        print_notice(_KEPT_STREAMING.format(replica=replica.name), in_hand_in=True)
             yield
             on_failure.pop_all()
 
