@@ -85,7 +85,7 @@ class ReadReplicasLab(LabParameters):
     report_labels: ClassVar = {
         "users": "rows in the table users",
         "vus": "virtual users",
-        "connections": "connections that they share",
+        "connections": "connections that they share, without a quota",
         "processes": "load generators",
         "policy": "choice of a replica",
         "duration_s": "measured seconds per query and target",
