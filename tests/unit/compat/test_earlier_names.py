@@ -109,6 +109,11 @@ def test_compare_accepts_single_runs_in_place_of_lists(make_run: Callable[..., R
     assert {*distributions["run"]} == {"A", "B"}
 
 
+def test_compare_keeps_the_names_that_moved_with_the_comparison_of_servers():
+    for name in ("ServerConfiguration", "ServerDifference"):
+        assert getattr(labkit.compare, name).__name__ == name
+
+
 def test_runs_can_be_pickled_and_blocks_serialized_as_json(make_run: Callable[..., Run]) -> None:
     run = labkit.open_run(make_run(rounds=1).path)
     figures = labkit.headline(run)
