@@ -256,8 +256,13 @@ def test_balancers_route_reads_to_replicas_and_writes_to_the_primary(
 
 
 @pytest.mark.before_release
+@pytest.mark.usefixtures("debian_image")
 def test_pgpool_reattaches_a_restarted_replica(compose: Compose, routed_to: Callable[..., set[str]]) -> None:
     """Pgpool-II gets 30 s to detach the killed replica, and 60 s to reattach it after the restart."""
+    for name in ("pg1", "pg2", "pg3", "pgpool"):  # they already run, unless only this test was selected
+        compose("--profile", "pgpool", "up", "-d", name)
+        wait_healthy(compose, name)
+    wait_until(lambda: "pg3" in routed_to("PGPOOL"), READY_S, "Pgpool-II to lead to pg3")
     compose("kill", "pg3")
     wait_until(lambda: routed_to("PGPOOL") == {"pg2"}, 30, "Pgpool-II to miss pg3")
     docker("start", f"{NAME}-pg3")
