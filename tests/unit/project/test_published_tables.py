@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pandas as pd
 import pytest
 
@@ -9,8 +11,9 @@ from benchmarks import result_tables, scan_tables
 from benchmarks.result_tables import read_reference_csv
 from labkit._internal import paths
 
-README, RESULTS = (
-    (paths.project_folder() / name).read_text(encoding="utf-8") for name in ("README.md", "docs/results.md")
+README, RESULTS, EXAMPLE_REPORT = (
+    (paths.project_folder() / name).read_text(encoding="utf-8")
+    for name in ("README.md", "docs/results.md", "docs/example_report/README.md")
 )
 
 
@@ -33,11 +36,13 @@ def test_published_scan_table_and_summary_match_the_reference_data():
     assert controls.between(0.95, 1.05).all()
 
 
-def test_readme_gain_from_replicas_matches_the_reference_data():
+def test_readme_gain_from_replicas_matches_the_reference_data_and_its_chart():
     (change,) = read_reference_csv("report-comparisons", workload="get-user, 0.25 CPU each", metric="requests_per_s")[
         "relative"
     ]
-    assert all(f"{1 + change:.1f} times as many reads" in page for page in (README, RESULTS))
+    (charted,) = re.findall(r"served ([\d.]+) times as many get-user reads", EXAMPLE_REPORT)
+    assert [1 + change, float(charted)] == pytest.approx([2, 2], abs=0.2)
+    assert all("about twice as many reads" in page for page in (README, RESULTS))
 
 
 def test_published_loss_and_outage_match_the_reference_data():
