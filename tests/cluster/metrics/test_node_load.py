@@ -39,6 +39,8 @@ pytestmark = [
 ]
 NAME = f"load-{os.getpid()}"
 TASKS, MEASURED_S = 3, 2.5
+# A sidecar's reading is dated to the middle of its request, which takes tenths of a second on a saturated machine.
+MEASURED_BY_SIDECAR_S = 10
 # The threads start once the shell has been deleted. pbkdf2_hmac releases the GIL.
 BUSY_THREADS_WITHOUT_SHELL = f"""
 import hashlib, os, threading, time
@@ -81,9 +83,9 @@ def keep_sessions_busy(node: Node, count: int) -> Iterator[None]:
         yield
 
 
-def measure_loads(probe: NodeLoadProbe) -> dict[str, float]:
+def measure_loads(probe: NodeLoadProbe, duration_s: float = MEASURED_S) -> dict[str, float]:
     before = asyncio.run(probe.read())
-    time.sleep(MEASURED_S)
+    time.sleep(duration_s)
     after = asyncio.run(probe.read())
     first, span_s = {node: value for node, _, value in before}, (after.at_ns - before.at_ns) / 1e9
     return {node: (value - first[node]) / span_s for node, _, value in after}
@@ -153,7 +155,8 @@ def test_a_sidecar_measures_a_node_and_the_threads_of_a_recreated_backend(tmp_pa
             project.compose("exec", "-T", "backend", "rm", "/bin/sh")
             wait_until(lambda: "busy" in project.compose("logs", "backend"), 60, "the threads", interval_s=0.2)
             with keep_sessions_busy(stack.primary(), 2):
-                assert measure_loads(probe) == pytest.approx({"db": 2, "backend": TASKS}, rel=0.1)
+                loads = measure_loads(probe, MEASURED_BY_SIDECAR_S)
+    assert loads == pytest.approx({"db": 2, "backend": TASKS}, rel=0.1)
 
 
 @needs("docker")
