@@ -1,4 +1,4 @@
-"""The DataFrame that `tables.side_by_side` returns, and its forms as text, HTML and Markdown."""
+"""The DataFrame that `tables.side_by_side` returns, and its forms as text, HTML, Markdown and LaTeX."""
 
 from __future__ import annotations
 
@@ -14,6 +14,23 @@ from labkit.analysis.formatting import UntruncatedTable
 from labkit.analysis.summaries.html import render_inline_code
 
 _LEFT, _RIGHT = "text-align: left", "text-align: right"
+_LATEX_ESCAPES = {char: rf"\{char}" for char in "&%$#_{}"} | {
+    "\\": r"\textbackslash{}",
+    "~": r"\textasciitilde{}",
+    "^": r"\textasciicircum{}",
+    "<": r"\textless{}",
+    ">": r"\textgreater{}",
+    "|": r"\textbar{}",
+    "`": r"\textasciigrave{}",
+    "-": "-{}",  # two hyphens would become a dash
+    "[": "{[}",  # after the end of a row, LaTeX reads [ and * as options
+    "*": "{*}",
+    "−": "$-$",
+    "≈": r"$\approx$",
+}
+# The characters that fit on a line of nbconvert's page in each font size, and between two columns.
+_LATEX_LINE_CHARS = {"small": 90, "footnotesize": 100, "scriptsize": 110, "tiny": 130}
+_LATEX_GAP_CHARS = 3
 
 
 class TableWithNotes(UntruncatedTable):
@@ -41,6 +58,14 @@ class TableWithNotes(UntruncatedTable):
         notes = tag("p", tag("small", render_inline_code(" ".join(others))))
         # Without the last two classes, a notebook typesets the text between two dollar signs as a formula.
         return str(tag("div.side-by-side.tex2jax_ignore.mathjax_ignore", parts, warnings, notes))
+
+    def _repr_latex_(self) -> str | None:
+        """Render the table for nbconvert's PDF export, which would wrap the plain text in the middle of its rows."""
+        if not self._has_original_index():
+            return None
+        parts = [_render_latex(name, rows) for name, rows in self._split_by_workload()]
+        notes = [rf"{{\small {_escape_latex(note)}\par}}" for note in self.attrs["notes"]]
+        return "\n\n".join([*parts, *notes]) + "\n"
 
     def to_markdown(self, *args: Any, **kwargs: Any) -> Any:
         """Return a Markdown table for each workload, and the notes. With arguments, call pandas' method."""
@@ -84,3 +109,33 @@ def _render_markdown(workload: str, table: pd.DataFrame) -> str:
 
 def _escape_cells(cells: Sequence[object]) -> list[str]:
     return [escape_markdown(str(cell)) for cell in cells]
+
+
+def _render_latex(workload: str, table: pd.DataFrame) -> str:
+    """Render the rows of `_render_html` with the packages longtable, booktabs and array, which nbconvert loads."""
+    size, columns = _fit_latex_columns(workload, table)
+    lines = [rf"{{\{size}\begin{{longtable}}{{{columns}}}", r"\toprule"]
+    lines += [_format_latex_row([workload, *table.columns]), r"\midrule\endhead"]
+    for subject, figures in table.groupby(level=1, sort=False):
+        lines.append(rf"\textbf{{{_escape_latex(subject)}}} \\*")
+        lines += [_format_latex_row([label, *cells]) for (_, _, label), *cells in figures.itertuples()]
+    return "\n".join([*lines, r"\bottomrule", r"\end{longtable}}"])
+
+
+def _fit_latex_columns(workload: str, table: pd.DataFrame) -> tuple[str, str]:
+    """Return the largest font size that fits the page, and columns that share its width. Headers may wrap."""
+    columns = [[*workload.split(), *table.index.get_level_values(1), *table.index.get_level_values(2)]]
+    columns += [[*str(name).split(), *cells] for name, cells in table.items()]
+    widths = [max(len(str(cell)) for cell in cells) + _LATEX_GAP_CHARS for cells in columns]
+    size = next((size for size, chars in _LATEX_LINE_CHARS.items() if sum(widths) <= chars), "tiny")
+    labels, *figures = (rf"p{{\dimexpr {width / sum(widths):.4f}\linewidth-2\tabcolsep}}" for width in widths)
+    right_aligned = "".join(rf">{{\raggedleft\arraybackslash}}{column}" for column in figures)
+    return size, rf">{{\raggedright\arraybackslash}}{labels}{right_aligned}"
+
+
+def _format_latex_row(cells: Sequence[object]) -> str:
+    return " & ".join(map(_escape_latex, cells)) + r" \\"
+
+
+def _escape_latex(value: object) -> str:
+    return "".join(_LATEX_ESCAPES.get(char, char) for char in " ".join(str(value).split()))

@@ -157,6 +157,14 @@ def test_markdown_has_the_cells_and_notes_as_text(measure, monkeypatch):
     assert table.to_markdown(index=False) == {"index": False}
 
 
+def test_latex_has_a_row_for_each_figure_and_the_titles_as_text(measure):
+    table = labkit.tables.side_by_side({"5% & $a_b": measure(), r"\c{d}": measure(400)}, brief=True)
+    header, *rows = (line.split(" & ") for line in table._repr_latex_().splitlines() if line.endswith(r" \\"))
+    assert header[1:3] == [r"5\% \& \$a\_b", r"\textbackslash{}c\{d\}"]
+    assert [len(row) for row in rows] == [4] * len(table)
+    assert rows[0][1:3] == list(table.iloc[0, :2])
+
+
 def test_brief_form_keeps_the_primary_and_the_cpu_of_the_others(measure):
     runs = {"before": measure(), "after": measure()}
     full, brief = (labkit.tables.side_by_side(runs, brief=brief) for brief in (False, True))
