@@ -1,4 +1,4 @@
-"""Prints a report to PDF with a locally installed Chromium or Chrome."""
+"""Prints a report to PDF with a locally installed Chromium, Chrome or Edge."""
 
 from __future__ import annotations
 
@@ -11,16 +11,23 @@ from pathlib import Path
 from labkit._internal.remedies import Remedy
 from labkit.errors import LabkitError
 
-_BROWSERS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable", "chrome")
+_BROWSERS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable", "chrome", "microsoft-edge")
+_MAC_BROWSERS = ("Google Chrome", "Chromium", "Microsoft Edge")
+_MAC_APPLICATION_FOLDERS = ("/Applications", "~/Applications")
 _DEADLINE_S = 120
 
 
 def find_browser() -> str:
-    """Return the path of Chromium or Chrome. Raises LabkitError if neither is on PATH."""
-    program = next((path for name in _BROWSERS if (path := shutil.which(name))), None)
+    """Return the path of Chromium, Chrome or Edge, on PATH or among a Mac's applications. Raises LabkitError."""
+    applications = [
+        os.path.expanduser(f"{folder}/{name}.app/Contents/MacOS/{name}")  # noqa: PTH111 - Path raises without a home
+        for name in _MAC_BROWSERS
+        for folder in _MAC_APPLICATION_FOLDERS
+    ]
+    program = next((path for name in (*_BROWSERS, *applications) if (path := shutil.which(name))), None)
     if program is None:
         install = Remedy("install", system="chromium")
-        raise LabkitError("a PDF is printed by Chromium or Chrome, and neither is on PATH", remedy=install)
+        raise LabkitError("a PDF is printed by Chromium, Chrome or Edge, and none of them was found", remedy=install)
     return program
 
 

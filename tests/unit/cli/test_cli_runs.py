@@ -272,10 +272,11 @@ def test_bad_output_path_or_missing_pdf_browser_is_refused_before_rendering(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", "")
+    monkeypatch.setattr("labkit.analysis.report.pdf._MAC_APPLICATION_FOLDERS", ())
     refused = {
         ("-o", str(tmp_path / "missing" / "page.html")): f"there is no folder '{tmp_path / 'missing'}'",
         ("-o", str(tmp_path)): "is a directory",
-        ("--pdf",): "a PDF is printed by Chromium or Chrome",
+        ("--pdf",): "a PDF is printed by Chromium",
     }
     for words, reason in refused.items():
         done = invoke("report", run.id, *words)
