@@ -14,6 +14,7 @@ from typing import Any, TextIO
 NOTICE_MIME = "application/vnd.labkit.notice+json"
 """The type of a notice's record. With an empty value, it marks its own output as a progress display."""
 RUNS_MIME = "application/vnd.labkit.runs+json"
+PROVENANCE_MIME = "application/vnd.labkit.provenance+json"
 
 
 def print_and_record(text: str, stream: TextIO, *, in_hand_in: bool = False) -> None:
@@ -45,7 +46,7 @@ def remove_notices(outputs: Iterable[Any]) -> list[Any]:
         data = output.get("data", {})
         if record := data.get(NOTICE_MIME):
             _remove_last_occurrence(record, kept)
-        elif NOTICE_MIME not in data and RUNS_MIME not in data:
+        elif not data.keys() & {NOTICE_MIME, RUNS_MIME, PROVENANCE_MIME}:
             if kept and "text" in output and output["name"] == kept[-1].get("name"):
                 kept[-1]["text"] += output["text"]
             else:

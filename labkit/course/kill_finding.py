@@ -7,6 +7,7 @@ import zlib
 from typing import Literal
 
 from labkit._internal import paths
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.frames.block_timeline import tabulate_operations
 from labkit.errors import RunError
 from labkit.kit.measuring.notebook_runs import SERIES_NAMES
@@ -22,6 +23,14 @@ def name_mode(mode: str) -> str:
     """Name a lab's replication mode in a sentence."""
     names = {"async": "asynchronous replication", "keep": "the stack's own mode"}
     return names.get(mode, f"synchronous replication (`{mode}`)")
+
+
+def read_mode(run: Run) -> str:
+    """Return the primary's replication mode at the start of a run, such as "ANY 1"; "" if it was not recorded."""
+    for node in run.record.nodes:
+        if node.role == "primary" and (names := node.settings.get("synchronous_standby_names")) is not None:
+            return str(SyncReplicationSetting.from_standby_names(names))
+    return ""
 
 
 def find_isolation_s(run: Run) -> tuple[float, float] | None:
@@ -76,6 +85,8 @@ def cite_other_mode(cluster_name: str, mode: str) -> str:
     for path, other in sorted(stored, key=lambda each: each[0].name, reverse=True):
         with contextlib.suppress(RunError, IndexError):  # an interrupted lab has no audit
             run = read_run(path)
+            if read_mode(run) != other:  # a saved copy of the lab takes the label from a variable
+                continue
             audit = run.audits().query("leading").iloc[0]
             lost = f"{audit['lost']:,} of {audit['acknowledged']:,} acknowledged rows"
             cause = ", with the stale replica promoted" if audit["node"] in _list_disconnected(run)[:-1] else ""

@@ -16,6 +16,7 @@ import psycopg
 
 from labkit._internal import files, progress
 from labkit._internal.error_scrolling import scroll_to_error
+from labkit._internal.lab_scrolling import follow_running_lab
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.charts.notebook_output import display_outputs
@@ -31,6 +32,7 @@ from labkit.course import kill_finding, lab_report, read_finding
 from labkit.course.lab_parameters import LAB_PARAMETERS, LabParameters, OwnStackLab
 from labkit.course.own_stack import example_stack
 from labkit.course.own_stack.example_stack import DEFAULT_URL
+from labkit.course.provenance import kernel_page, opened_runs
 from labkit.errors import BadInput, ClusterError, LabkitError, LoadError
 from labkit.experiments import catalogue
 from labkit.kit.measuring import notebook_runs
@@ -62,6 +64,7 @@ def start_lab(number: int) -> LabJob:
     namespace = sys._getframe(1).f_globals
     _FINISHED_WITHOUT_SERVERS.clear()
     if progress.is_interactive_notebook():
+        follow_running_lab()
         for callback in (_explain_deleted_cluster, scroll_to_error):
             sys.modules["IPython"].get_ipython().events.register("post_run_cell", callback)
     _show_figures_inline()
@@ -74,6 +77,7 @@ def start_lab(number: int) -> LabJob:
             _RESERVATIONS[key].move_example_to_free_port(namespace)
         elif not p.project or "check_reads" not in namespace:  # a copy of the lab from 0.6.0 cannot find its backend
             namespace["url"] = DEFAULT_URL
+    kernel_page.record_cells(number, namespace)
     return LabJob(key, p.fail_if, p.label_variables(namespace))
 
 
@@ -92,13 +96,20 @@ class LabJob:
     ) -> None:
         self._key, self._fail_if, self._earlier_runs = key, fail_if, len(notebook_runs.list_finished_runs())
         self._labelled_parameters = labelled_parameters or {}
+        self._setup_by_cluster: dict[tuple[str, str], Mapping[str, str]] = {}
 
     def show_conditions(self, cluster: Cluster, facts: Mapping[str, object] | None = None) -> None:
         """Display what ran: the date, the versions, the machine, the servers, `facts` and the main parameters."""
-        display_outputs([lab_report.build_conditions(cluster, {**(facts or {}), **self._labelled_parameters})])
+        key = (cluster.provider, cluster.name)
+        if key not in self._setup_by_cluster:  # a rerun after a failover must still show the servers at the start
+            self._setup_by_cluster[key] = lab_report.describe_setup(cluster)
+        parameters = {**(facts or {}), **self._labelled_parameters}
+        kernel_page.mark_conditions_shown()
+        display_outputs([lab_report.build_conditions(cluster, parameters, self._setup_by_cluster[key])])
 
     def show_finding(self, sentences: Sequence[str], runs: Mapping[str, Run]) -> None:
-        """Display the lab's finding. If one of the named `runs` is invalid, it says so first."""
+        """Display the lab's finding. It first names any cells that are out of date, and any invalid `runs`."""
+        kernel_page.warn_if_outdated()
         display_outputs([lab_report.build_finding(sentences, runs)])
 
     def show_comparison(self, runs: Mapping[str, Run]) -> None:
@@ -112,7 +123,11 @@ class LabJob:
         return kill_finding.label_kill(self._key[1], mode)
 
     def describe_kill(self, run: Run, mode: str) -> list[str]:
-        """Return sentences on the run's commits without a replica, and on the newest stored kill in the other mode."""
+        """Return sentences on the run's commits without a replica, and on the newest stored kill in the other mode.
+
+        The mode is the one that the run has recorded; `mode` applies only if it has none.
+        """
+        mode = kill_finding.read_mode(run) or mode
         sentences = [
             kill_finding.describe_isolated_commits(run, mode),
             kill_finding.cite_other_mode(self._key[1], mode),
@@ -126,12 +141,14 @@ class LabJob:
         """
         if runs is None:
             runs = {run.label or str(run.parameters.get("workload", run.id)): run for run in self._open_own_runs()}
+            opened_runs.mark_runs_shown(runs.values())
         display_outputs(lab_report.build_warnings(runs))
 
     def finish(self) -> None:
         """Release the lab's cluster. Raises RunError if a run since `start_lab` meets the parameter `fail_if`."""
         if reserved := _RESERVATIONS.pop(self._key, None):
             reserved.release()
+        kernel_page.warn_if_outdated(repeat=False)  # labs 3 and 5 have no finding
         if self._fail_if != "never":
             for run in self._open_own_runs():
                 if run.label not in notebook_runs.LABELS_WITHOUT_VERDICT:

@@ -44,6 +44,12 @@ class LabParameters(Parameters):
     """The parameters whose values only the user's running backend or database can judge."""
     report_labels: ClassVar[Mapping[str, str]] = {}
     """The parameters that shape the result, with their labels in the table "What ran". None of them is a secret."""
+    setup_parameters: ClassVar[tuple[str, ...]] = ("provider", "users")
+    """The parameters that shape a load through the servers' state, although the load's cell does not read them."""
+    load_options: ClassVar[Mapping[str, tuple[str, ...]]] = {}
+    """The parameters that a load records unchanged, by the variable that the load's cell assigns."""
+    variables_changed_by_load: ClassVar[tuple[str, ...]] = ()
+    """The variables with servers whose state after the lab's load is a result of that run."""
 
     cluster_name: str
 
@@ -73,6 +79,16 @@ class LabParameters(Parameters):
         return {label: used[name] for name, label in cls.report_labels.items() if name in used}
 
     @classmethod
+    def select_conditions(cls, namespace: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the parameters that shape the result, by name, without those that leave the value to labkit."""
+        names = cls.model_fields.keys() & {*cls.report_labels, *cls.setup_parameters}
+        # A student's cell may have given such a name to anything, such as a DataFrame of users.
+        values = {name: namespace[name] for name in names if isinstance(namespace.get(name), str | int | float)}
+        automatic = {name for name in cls.accepts_auto if values.get(name) == AUTO}
+        used = cls._select_used_values(values)
+        return {name: value for name, value in used.items() if name in values and name not in automatic}
+
+    @classmethod
     def _select_used_values(cls, values: dict[str, Any]) -> dict[str, Any]:
         return values
 
@@ -88,10 +104,11 @@ class ReadReplicasLab(LabParameters):
         "connections": "connections that they share, without a quota",
         "processes": "load generators",
         "policy": "choice of a replica",
-        "duration_s": "measured seconds per query and target",
+        "duration_s": "measured seconds per query and arm",
         "quota_cpus": "CPU quota per server in the last test, cores",
-        "turns_s": "measured seconds per target with that quota",
+        "turns_s": "measured seconds per arm with that quota",
     }
+    load_options: ClassVar = {"runs": ("vus", "connections", "policy", "duration_s"), "limited": ("vus", "policy")}
 
     provider: OfferedProviderName = "embedded"
     cluster_name: str = "lab-read-replicas"
@@ -153,6 +170,9 @@ class FailoverLab(_LabThatKills):
         "duration_s": "seconds of writing before any failure",
         "lag_s": "seconds of writing after each disconnection",
     }
+    setup_parameters = ("provider", "mode")
+    load_options: ClassVar = {"writes": ("vus",)}
+    variables_changed_by_load = ("replicas",)
 
     cluster_name: str = "lab-quorum-failover"
     mode: Literal["ANY 1", "FIRST 1", "async"] = "ANY 1"
@@ -190,6 +210,7 @@ class OwnStackLab(LabParameters):
         "writers": "writers (virtual users)",
         "write_s": "seconds of writing before any failure",
     }
+    setup_parameters = ("project",)
 
     project: Any = None
     cluster_name: str = "lab-4-example"

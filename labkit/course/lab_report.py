@@ -42,17 +42,24 @@ def name_unreliable_runs(runs: Mapping[str, Run]) -> list[str]:
     return [f"The run {', and the run '.join(clauses)}; see the warnings."] if clauses else []
 
 
-def build_conditions(cluster: Cluster, parameters: Mapping[str, object]) -> CellOutput:
-    """Render a table of the date, the versions, the machine, the servers and `parameters`, given by their labels."""
+def describe_setup(cluster: Cluster) -> dict[str, str]:
+    """Return the date, the versions, the machine and the servers, by their labels in the table of conditions."""
     now = dt.datetime.now(dt.UTC)
-    facts = {
+    return {
         "date": f"{now.day} {now:%b %Y, %H:%M} UTC",
         "software": f"labkit {distribution.__version__}, PostgreSQL {cluster.version.partition(' ')[0]}",
         **_describe_machine(cluster.provider),
         "provider": _PROVIDERS.get(cluster.provider, cluster.provider),
         "servers at the start": ", ".join(f"{name} ({role or 'down'})" for name, role in cluster.roles().items()),
-        **{label: _format_parameter(value) for label, value in parameters.items()},
     }
+
+
+def build_conditions(
+    cluster: Cluster, parameters: Mapping[str, object], setup: Mapping[str, str] | None = None
+) -> CellOutput:
+    """Render a table of `setup`, by default the cluster's current one, and of `parameters`, given by their labels."""
+    facts = dict(setup or describe_setup(cluster))
+    facts |= {label: _format_parameter(value) for label, value in parameters.items()}
     header = tag("tr", tag("th", "condition", style=_LEFT), tag("th", "value", style=_LEFT))
     rows = [tag("tr", [tag("td", text, style=_LEFT) for text in fact]) for fact in facts.items()]
     text = "\n".join(f"{label}: {value}" for label, value in facts.items())

@@ -24,6 +24,7 @@ import labkit
 from labkit._internal.number_formatting import format_number, format_relative_change
 from labkit.clusters.system import local_ports
 from labkit.course import outline
+from labkit.course.hand_in.outdated import describe_outdated_cells
 from labkit.course.own_stack.discovery.backend_api import API_PARAMETERS
 
 READ_REPLICAS, FAILOVER, OWN_EXPERIMENT, OWN_STACK, BY_HAND = outline.list_lab_notebooks()
@@ -49,7 +50,10 @@ def run_with_papermill(notebook, checks, folder, **parameters):
     assert results["valid"].all(), results["problem"]
     assert saving.find_parquet_errors({"collect": results}) == {}
     assert not results.query("measure == 'requests/s'").duplicated("series").any(), results["series"]
-    return nbformat.read(executed, as_version=4)
+    notebook = nbformat.read(executed, as_version=4)
+    assert describe_outdated_cells(notebook.cells) == ""
+    assert "out of date" not in nbformat.writes(notebook)
+    return notebook
 
 
 @pytest.fixture
@@ -92,6 +96,7 @@ def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
             assert "provider=provider" in ast.unparse(call)
     assert not used & {"lesson", "globals"}
     assert not any(cell.outputs for cell in cells)
+    assert not [cell for cell in notebook.cells if "Hint:" in cell.source and "`labkit." in cell.source]
 
 
 @pytest.mark.parametrize(
@@ -127,6 +132,7 @@ assert len(comparisons) == (3 if sys.platform == "linux" or provider == "docker"
     assert figures == (7 if plain["series"].str.contains("CPU each").any() else 6)
     finding, conditions, evidence = split_report(check_hand_in(tmp_path / "out.ipynb", figures))
     assert all(fact in conditions for fact in ("| 5,000 |", "| 20 |", provider, "PostgreSQL 1", labkit.__version__))
+    assert not re.search(r"\btargets?\b|called slight", conditions + evidence)
     for workload in ("get-user", "search-users"):
         before, after = (values.loc[f"{workload}, {arm}", "requests/s"] for arm in ("primary only", "replicas"))
         change = format_relative_change(after / before - 1)
@@ -158,9 +164,7 @@ def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, tmp_path, 
     checks += "\nassert positions.received_bytes[replicas[0].name] < positions.received_bytes.max(), positions"
     checks += "\nassert list(labkit.frames.faults(writes.run).what) == ['disconnect pg2', 'disconnect pg3', 'kill pg1']"
     other_mode = "FIRST 1" if mode == "async" else "async"
-    checks += (
-        f"\nassert f'{{audit.lost:,}} of {{audit.acknowledged:,}}' in job.describe_kill(writes.run, {other_mode!r})[-1]"
-    )
+    checks += f"\nassert job.describe_kill(writes.run, {other_mode!r}) == job.describe_kill(writes.run, mode)"
     if (mode, provider) == ("async", "embedded"):
         monkeypatch.setenv("MPLBACKEND", "Agg")  # as in many batch jobs
     assert execute(FAILOVER, checks, mode=mode, vus=3, duration_s=1, lag_s=1) == 1

@@ -22,6 +22,7 @@ from labkit.course.own_stack import failover_evidence
 from labkit.course.own_stack.failed_requests import FIX_REQUESTS
 from labkit.course.own_stack.lab_project import MODES, get_primary_name
 from labkit.course.own_stack.read_loads import ReadLoads
+from labkit.course.provenance.opened_runs import mark_runs_shown
 from labkit.errors import BadInput, ClusterError, Declined, RunNotFound, WaitTimeout
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.load_tests import load_test
@@ -172,7 +173,7 @@ class LossExperiments(ReadLoads):
 
     def describe_audit(self, mode: str) -> str:
         """Describe an experiment's leading audit, and what became of the rows if the old primary was restarted."""
-        run = self.open_run(mode)
+        run = self._open_shown_run(mode)
         audits = run.audits()
         if not audits["leading"].any():
             return " ".join(["No result: the last kill has no valid audit.", *audits["text"]])
@@ -189,9 +190,15 @@ class LossExperiments(ReadLoads):
         rows = {}
         for mode in (modes := self.list_reported_modes()):
             with contextlib.suppress(RunNotFound, IndexError):
-                audit_row = self.open_run(mode).audits().query("leading").iloc[0]
+                audit_row = self._open_shown_run(mode).audits().query("leading").iloc[0]
                 rows[mode] = audit_row.to_dict() | {"time": f"{audit_row['time']:%Y-%m-%d %H:%M} UTC"}
         return pd.DataFrame(rows, index=["acknowledged", "lost", "node", "time"], columns=modes).T
+
+    def _open_shown_run(self, step: str) -> Run:
+        run = self.open_run(step)
+        if step in self.modes or step not in MODES:  # another mode is cited as a separate run, with its date
+            mark_runs_shown([run])
+        return run
 
     def _open_audited_runs(self) -> dict[str, Run]:
         return {mode: self.open_run(mode) for mode in self.tabulate_losses().dropna().index}

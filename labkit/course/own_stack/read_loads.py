@@ -23,6 +23,7 @@ from labkit.course.own_stack.discovery.user_table import find_user_table
 from labkit.course.own_stack.failed_requests import Overload
 from labkit.course.own_stack.lab_project import READ_TARGETS, LabProject
 from labkit.course.own_stack.read_comparison import QUERIES, Pair, ReadComparison, get_load_facts
+from labkit.course.provenance.opened_runs import mark_runs_shown
 from labkit.errors import Declined, RunNotFound
 from labkit.experiments import catalogue
 from labkit.kit.http_api import ApiRequest
@@ -186,6 +187,11 @@ class ReadLoads(LabProject):
 
     def open_comparison(self) -> ReadComparison:
         """Open the newest first pair of loads, and the complete pairs that followed it. Raises RunNotFound."""
+        comparison = self._open_pairs()
+        mark_runs_shown(comparison.runs.values())
+        return comparison
+
+    def _open_pairs(self) -> ReadComparison:
         pairs = [self._open_pair(1, since="")]
         with contextlib.suppress(RunNotFound):
             for number in itertools.count(2):
@@ -217,7 +223,7 @@ class ReadLoads(LabProject):
             started = run.record.epoch.utc
         if not get_load_facts(run):  # a saved notebook has one mixed load in each step
             return
-        runs = self.open_comparison().runs
+        runs = self._open_pairs().runs
         for run in runs.values():
             self.check_requests(run)
         if self._stops_at_overload() and (overload := failed_requests.find_overload(runs)):

@@ -48,7 +48,7 @@ class SavedNotebookSupport(LossExperiments):
 
     def open_reads(self) -> dict[str, Run]:
         """Open both read loads, by titles that name the nodes that served them."""
-        runs = {step: self.open_run(step) for step in ("before", "after")}
+        runs = {step: self._open_shown_run(step) for step in ("before", "after")}
         return {f"{step}: {self._name_serving_nodes(run)}": run for step, run in runs.items()}
 
     def _name_serving_nodes(self, run: Run) -> str:
@@ -62,7 +62,7 @@ class SavedNotebookSupport(LossExperiments):
 
     def describe_reads(self, step: str) -> str:
         """Describe the load "before" or "after": its throughput, the nodes that served it, and its errors."""
-        run = self.open_run(step)
+        run = self._open_shown_run(step)
         table, scans, serving = run.table(), self.count_scans(run), self._name_serving_nodes(run)
         text = f"{step.capitalize()} the move, the API served {table['requests_per_s'].sum():,.0f} requests/s"
         if scans.sum():
@@ -82,7 +82,7 @@ class SavedNotebookSupport(LossExperiments):
     def describe_loss(self, mode: str) -> str:
         """Describe the leading audit of the newest loss experiment in a mode."""
         try:
-            run = self.open_run(mode)
+            run = self._open_shown_run(mode)
         except RunNotFound:
             return "No result: the experiment has not run to its end."
         audits = run.audits()

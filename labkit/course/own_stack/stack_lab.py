@@ -25,6 +25,8 @@ from labkit.course.own_stack.quota_loads import QuotaLoads
 from labkit.course.own_stack.read_comparison import ReadComparison, describe_quota_comparison
 from labkit.course.own_stack.read_limits import ReadLimits
 from labkit.course.own_stack.saved_notebooks import SavedNotebookSupport
+from labkit.course.provenance.kernel_page import warn_if_outdated
+from labkit.course.provenance.opened_runs import mark_runs_shown
 from labkit.errors import BadInput, Declined
 from labkit.results.store import Run
 
@@ -69,6 +71,7 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
         """Display each load's limit and the bars of CPU use: for the first pair, or by default before the move."""
         if reads is None:
             first_loads = self._open_step("before")
+            mark_runs_shown(first_loads.values())
             limits, note = ReadLimits({"before": first_loads}), self._suggest_quota(first_loads)
         else:
             limits, note = ReadLimits(reads.pairs[0]), reads.describe_added_connections()
@@ -84,6 +87,7 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
 
     def _open_quota_pair(self, reads: ReadComparison) -> dict[str, Run]:
         runs = self._open_quota_runs(reads.pairs[0]["before"])
+        mark_runs_shown(runs.values())
         return runs if "after" in runs else {}
 
     def show_warnings(self, reads: ReadComparison) -> None:
@@ -99,6 +103,7 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
         if with_quota := self._open_quota_pair(reads):
             sentences.append(describe_quota_comparison(with_quota))
         sentences.append(self._summarize_losses())
+        warn_if_outdated()
         display_outputs([lab_report.build_finding(sentences, self._name_runs(reads)), *reads.chart().to_cell_outputs()])
 
     def _name_runs(self, reads: ReadComparison) -> dict[str, Run]:

@@ -1,0 +1,58 @@
+"""The variables that a cell reads and assigns, and the runs that a variable holds."""
+
+from __future__ import annotations
+
+import ast
+import itertools
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from labkit.kit.background_run import BackgroundRun
+from labkit.results.store import Run
+
+_MAX_ITEMS = 100  # A longer collection holds data, not a lab's runs.
+
+
+@dataclass(frozen=True)
+class Statement:
+    """A top-level statement. The definition of a `function` has the variables that a call will read."""
+
+    reads: frozenset[str]
+    assigns: frozenset[str] = frozenset()
+    function: str = ""
+
+
+def parse_statements(code: str) -> list[Statement]:
+    """Return the statements of Python code; none if it has a syntax error."""
+    try:
+        return [_parse_statement(node) for node in ast.parse(code).body]
+    except (SyntaxError, ValueError):
+        return []
+
+
+def _parse_statement(statement: ast.stmt) -> Statement:
+    stored = _list_names(statement, ast.Store)
+    local = {node.arg for node in ast.walk(statement) if isinstance(node, ast.arg)}
+    for node in ast.walk(statement):
+        if isinstance(node, ast.comprehension):
+            local |= _list_names(node.target, ast.Store)
+    reads = _list_names(statement, ast.Load) - stored - local
+    if isinstance(statement, ast.FunctionDef):
+        return Statement(reads, function=statement.name)
+    return Statement(reads, stored - local)
+
+
+def _list_names(tree: ast.AST, context: type[ast.expr_context]) -> frozenset[str]:
+    return frozenset(node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, context))
+
+
+def find_held_runs(value: object) -> Iterator[Run]:
+    """Yield the runs in a value: a run, a background load, or a dict or list of them."""
+    if isinstance(value, dict):
+        items = iter(value.values())
+    else:
+        items = iter(value if isinstance(value, list | tuple) else [value])
+    for item in itertools.islice(items, _MAX_ITEMS):
+        run = item._run if isinstance(item, BackgroundRun) else item
+        if isinstance(run, Run):
+            yield run

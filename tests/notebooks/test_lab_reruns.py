@@ -1,0 +1,111 @@
+"""Students rerun single cells. The finding and the hand-in name the cells that are then out of date, and no others.
+
+Each row of a table continues from the previous one. It has what the student does, and the cells that must be named.
+"""
+
+import re
+import sys
+
+import nbformat
+import pytest
+from fixtures.hand_ins import run_hand_in
+from fixtures.lab_sessions import open_lab
+
+from labkit.course.hand_in.outdated import describe_outdated_cells
+
+pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
+
+PARAMETERS, START, WARNINGS = "cluster_name =", "start_lab", "show_warnings"
+
+LOADS, WAITS, QUOTA, QUOTA_TABLE, COMPARISON = "runs = {}", "alone =", "limit_cpu", "if limited:", "show_comparison"
+CHART = '(runs["get-user"], request_metrics)'
+AFTER_LOADS = [WAITS, CHART, QUOTA, QUOTA_TABLE, WARNINGS, COMPARISON]
+OWN_LOAD = 'vus = 3\nmine = labkit.load_test(cluster, "get-user", on=targets, vus=vus, duration_s=0.5)\nmine.table()'
+LAB_1 = [
+    ("all cells", lambda lab: lab.run_range(), []),
+    ("unchanged parameters and a chart", lambda lab: lab.run(PARAMETERS, CHART), []),
+    ("a parameter without effect", lambda lab: lab.edit("users = 1000", 'fail_if = "never"\nusers = 1000'), []),
+    ("other users, not yet measured", lambda lab: lab.set(vus=5), [PARAMETERS, START, LOADS, QUOTA]),
+    ("the loads with those users", lambda lab: lab.run(LOADS), [PARAMETERS, START, LOADS, QUOTA]),
+    ("the parameter set back", lambda lab: lab.set(vus=2), [PARAMETERS, START, LOADS, QUOTA]),
+    ("the loads with the first users", lambda lab: lab.run(LOADS), AFTER_LOADS),
+    ("some of the named cells", lambda lab: lab.run(WAITS, QUOTA, WARNINGS), [CHART, QUOTA_TABLE]),
+    ("the remaining cells", lambda lab: lab.run(CHART, QUOTA_TABLE), []),
+    ("an additional load", lambda lab: lab.add(OWN_LOAD), []),
+    ("the lab's suggestion", lambda lab: lab.add('runs["get-user"].report()'), []),
+    ("no quota", lambda lab: (lab.set(quota_cpus=0), lab.run(START, QUOTA, WARNINGS)), [QUOTA_TABLE]),
+    ("the length of the skipped test", lambda lab: (lab.run(QUOTA_TABLE), lab.set(turns_s=9)), []),
+    ("the lab's variable reused", lambda lab: (lab.add('runs = {"get-user": mine}'), lab.run(CHART)), [CHART]),
+]
+
+MODE, MODE_CHECK, KILL, POSITIONS = "standby_names =", "REPLICATION =", "old.kill()", "POSITION ="
+AUDIT, FINDING, HISTOGRAM = "labkit.audit(", "show_finding", "ax.hist"
+AFTER_POSITIONS = ["pg_promote", "AS node", "first_write =", "primary_conninfo", "first_write.result"]
+LAB_2 = [
+    ("all cells", lambda lab: lab.run_range(), []),
+    ("unchanged parameters, a chart and the audit", lambda lab: lab.run(PARAMETERS, HISTOGRAM, POSITIONS, AUDIT), []),
+    ("the lab's suggestion", lambda lab: lab.add("cluster.rejoin(old)\nassert old in cluster.replicas()"), []),
+    ("another lag", lambda lab: lab.set(lag_s=0.7), [PARAMETERS, START, KILL]),
+    ("the lag set back", lambda lab: lab.set(lag_s=0.5), []),
+    ("another mode", lambda lab: lab.set(mode="ANY 1"), [PARAMETERS, START, MODE, MODE_CHECK, KILL]),
+]
+LAB_2_IN_OTHER_MODE = [
+    ("a new cluster", lambda lab: lab.run(START), [START, MODE, MODE_CHECK, KILL]),
+    (
+        "a new kill",
+        lambda lab: lab.run_range(MODE, stop=POSITIONS),
+        [POSITIONS, *AFTER_POSITIONS, AUDIT, WARNINGS, FINDING],
+    ),
+    ("a new failover", lambda lab: lab.run_range(POSITIONS, stop=AUDIT), [AUDIT, WARNINGS, FINDING]),
+    ("the named cells", lambda lab: lab.run(AUDIT, WARNINGS), []),
+]
+
+
+def list_named_cells(message):
+    lists = re.findall(r"cells? ((?:\[?\d+\]?(?:, | and )?)+)", message)
+    return {int(number) for number in re.findall(r"\d+", " ".join(lists))}
+
+
+def check_reruns(lab, finding, table):
+    for description, action, outdated in table:
+        action(lab)
+        lab.run(finding)
+        cells = [lab.find(code) for code in outdated]
+        in_finding, in_hand_in = lab.read_text(finding), describe_outdated_cells(lab.notebook.cells)
+        assert list_named_cells(in_finding) == {cell.execution_count for cell in cells}, (description, in_finding)
+        numbers = {lab.notebook.cells.index(cell) + 1 for cell in cells}
+        assert list_named_cells(in_hand_in) == numbers, (description, in_hand_in)
+
+
+def export(lab, folder):
+    nbformat.write(lab.notebook, folder / "lab.ipynb")
+    result = run_hand_in(folder / "lab.ipynb")
+    assert result.exit_code == 0, result.output
+    return (folder / "lab.md").read_text(), result.stderr
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="embedded servers have a CPU quota only on Linux")
+def test_reruns_of_lab_1(tmp_path):
+    sizes = {"users": 1000, "vus": 2, "connections": 4, "duration_s": 0.5, "turns_s": 0.5}
+    with open_lab(1, tmp_path, sends_ids=True, **sizes) as lab:
+        for chart in ("resource_metrics)", "resource_metrics)", '"search-users"], request_metrics)'):  # saves time
+            lab.notebook.cells.remove(lab.find(chart))
+        check_reruns(lab, COMPARISON, LAB_1)
+
+
+def test_reruns_of_lab_2_in_a_front_end_without_cell_ids(tmp_path):
+    with open_lab(2, tmp_path, sends_ids=False, mode="async", vus=2, duration_s=0.5, lag_s=0.5) as lab:
+        check_reruns(lab, FINDING, LAB_2)
+        report, messages = export(lab, tmp_path)
+        assert "out of date" in messages
+        assert "out of date" in report.split("\n\n")[1]
+        assert report.count("out of date") == 1
+        assert "was 0 rows ahead" not in report
+        assert "(`ANY 1`)," not in report
+        lost = re.search(r"With asynchronous replication, ([\d,]+ of [\d,]+) ", report)[1]
+
+        check_reruns(lab, FINDING, LAB_2_IN_OTHER_MODE)
+        report, messages = export(lab, tmp_path)
+        assert "out of date" not in report + messages
+        assert "With synchronous replication (`ANY 1`), 0 of" in report
+        assert f"asynchronous replication lost {lost} " in report
