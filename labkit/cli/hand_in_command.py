@@ -1,4 +1,4 @@
-"""`labkit hand-in`: write an executed notebook as a document to hand in."""
+"""`labkit hand-in`: write executed notebooks as one document to hand in."""
 
 from __future__ import annotations
 
@@ -10,18 +10,24 @@ from labkit.cli import nbformat_import_speedup
 
 
 @click.command("hand-in")
-@click.argument("notebook", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("notebook", nargs=-1, required=True, type=click.Path(readable=False, path_type=Path))
 @click.option(
     "-o",
     "--output",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="FILE.md, with its pictures in a folder beside it, or a single FILE.html.  [default: NOTEBOOK.md]",
+    help="FILE.md, with its pictures in a folder beside it, or a single FILE.html or FILE.pdf. "
+    "Required with several notebooks.  [default: NOTEBOOK.md]",
 )
 @click.option("--code", is_flag=True, help="Include the code cells.")
 @click.option("--no-mask", is_flag=True, help="Do not mask passwords and tokens.")
 @click.option("--allow-errors", is_flag=True, help="Name the cells that failed or were not run, and export the rest.")
-def hand_in_command(notebook: Path, output: Path | None, code: bool, no_mask: bool, allow_errors: bool) -> None:
-    """Write the headings, your own Markdown cells and the results of an executed notebook as Markdown or HTML.
+def hand_in_command(
+    notebook: tuple[Path, ...], output: Path | None, code: bool, no_mask: bool, allow_errors: bool
+) -> None:
+    """Write the headings, your own Markdown cells and the results of executed notebooks as Markdown, HTML or PDF.
+
+    Several notebooks become one document, in their order, which begins with links to them. A PDF needs Chrome,
+    Chromium or Edge.
 
     Cells tagged `instructions` are left out, so write your text in new cells. Passwords and tokens are masked, except
     in pictures. Anything else that is left out or masked is listed on stderr, with its cell.
@@ -30,7 +36,8 @@ def hand_in_command(notebook: Path, output: Path | None, code: bool, no_mask: bo
     nbformat_import_speedup.import_jsonschema_without_rfc3987()
     from labkit.course.hand_in.document import write_hand_in  # imported late, because nbformat is slow to load
 
-    output = output or notebook.with_suffix(".md")
+    if output is None and len(notebook) == 1:
+        output = notebook[0].parent / f"{notebook[0].stem}.md"
     pictures = write_hand_in(
         notebook,
         output,

@@ -45,7 +45,7 @@ COMMAND_GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
         "check": ("exercises", "Check your solution of an exercise."),
     },
     "Share results": {
-        "hand-in": ("hand_in_command", "Write a notebook's results as Markdown or HTML."),
+        "hand-in": ("hand_in_command", "Write notebooks' results as Markdown, HTML or PDF."),
         "site": ("static_site", "Write lessons, manual and reports as a static site."),
         "export": ("report_commands", "Write a run in a format for other tools."),
     },

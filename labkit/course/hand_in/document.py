@@ -1,59 +1,102 @@
-"""Export of a notebook, without overwriting the student's own files."""
+"""Export of notebooks as one document, without overwriting the student's own files."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import re
-from collections.abc import Callable, Mapping
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
-
-import nbformat
+from types import SimpleNamespace
 
 from labkit._internal.files import write_atomically
-from labkit.course.hand_in.execution import find_incomplete_cells
-from labkit.course.hand_in.html_page import render_page
+from labkit.analysis.report import pdf
+from labkit.course.hand_in import stamp, validation
+from labkit.course.hand_in.chapters import Chapter, convert_notebooks, join_chapters
+from labkit.course.hand_in.html_page import find_title, render_page
 from labkit.course.hand_in.masking import SecretMasker
 from labkit.course.hand_in.pictures import compute_checksum
-from labkit.course.hand_in.preprocessor import HandInPreprocessor
 from labkit.errors import BadInput
-
-_CHECKSUM_PREFIX = "\n<!-- labkit hand-in "
 
 
 def write_hand_in(
-    notebook_file: Path,
-    output: Path,
+    notebook_file: Path | Sequence[Path],
+    output: Path | None,
     *,
     with_code: bool = False,
     mask: bool = True,
     allow_errors: bool = False,
     warn: Callable[[str], None] = print,
 ) -> list[Path]:
-    """Write an executed notebook as Markdown or HTML, and return the pictures written beside it. Raises BadInput."""
-    if output.suffix.lower() not in (".md", ".html"):
-        raise BadInput(f"{output}: the output's name must end in .md or .html, as in report/README.md")
-    notebook = _read_executed_notebook(notebook_file, allow_errors)
-    masker = SecretMasker(notebook, enabled=mask)
-    preprocessor = HandInPreprocessor(masker, notebook_file.parent, output, with_code=with_code)
-    text, pictures = re.sub(r"\r+\n", "\n", preprocessor.convert(notebook.cells)), preprocessor.pictures.files
+    """Write one or more executed notebooks as Markdown, HTML or PDF, and return the pictures written beside it.
+
+    Raises BadInput with all problems of the arguments, of which a missing `output` is one.
+    """
+    files = [notebook_file] if isinstance(notebook_file, Path) else notebook_file
+    notebooks = validation.read_checked_notebooks(files, output, allow_errors)
+    assert output is not None
+    all_cells = [cell for notebook in notebooks.values() for cell in notebook.cells]
+    masker = SecretMasker(SimpleNamespace(cells=all_cells), enabled=mask)
+    chapters = convert_notebooks(notebooks, masker, output, with_code=with_code)
+    content, pictures = _render_document(chapters, output)
+
+    existing = stamp.read_existing_output(output)
+    old_pictures = _check_overwrite(output, existing, pictures)
+    names = {stamp.identify_notebook(chapter.file, output): chapter.name for chapter in chapters}
+    _write_files(pictures | {output: stamp.add_stamp(content, output, names)})
+    _delete_unused_pictures({*old_pictures} - {*pictures}, [output.parent, *(file.parent for file in files)])
+
+    messages = [message for chapter in chapters for message in chapter.messages]
+    if replaced := masker.mask_text(", ".join(_name_replaced_notebooks(existing, names, chapters))):
+        messages.append(f"replaced the hand-in of {replaced}; for one document, name all its notebooks in one command")
+    for message in messages:
+        warn(_escape_unprintable(message))
+    return list(pictures)
+
+
+def _escape_unprintable(text: str) -> str:
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+
+
+def _render_document(chapters: Sequence[Chapter], output: Path) -> tuple[bytes, dict[Path, bytes]]:
+    """Return the output's content, and the pictures to store beside it."""
+    text = re.sub(r"\r+\n", "\n", join_chapters(chapters))
     text = text.encode(errors="backslashreplace").decode()  # a lone surrogate, as in a file name that is not UTF-8
-    if output.suffix.lower() == ".html":
-        text, pictures = render_page(text, pictures, notebook_file.stem), {}
-    files = {output.parent / path: content for path, content in pictures.items()}
-    outdated = _check_overwrite(output, files)
-    for file, content in (files | {output: _append_checksum(text).encode()}).items():
+    pictures = {path: content for chapter in chapters for path, content in chapter.pictures.items()}
+    if output.suffix.lower() == ".md":
+        return text.encode(), {output.parent / path: content for path, content in pictures.items()}
+    page = render_page(text, pictures, chapters[0].file.stem).encode()
+    return _print_page(page, output) if stamp.is_pdf(output) else page, {}
+
+
+def _print_page(page: bytes, output: Path) -> bytes:
+    # Not in /tmp, which Ubuntu's Chromium, a snap, cannot read.
+    with tempfile.TemporaryDirectory(prefix="labkit-", dir=validation.find_existing_parent(output)) as folder:
+        file = Path(folder, "hand-in.html").absolute()
+        file.write_bytes(page)
+        return pdf.print_to_pdf(file).read_bytes()
+
+
+def _write_files(files: Mapping[Path, bytes]) -> None:
+    for file, content in files.items():
         try:
             file.parent.mkdir(parents=True, exist_ok=True)
         except (FileExistsError, NotADirectoryError):
             raise BadInput(f"{file.parent} is not a folder; choose another output with -o") from None
         write_atomically(file, content, durable=False)
-    _delete_unused_pictures({*outdated} - {*files}, [output.parent, notebook_file.parent])
-    masked = {(cell, f"masked {', '.join(sorted({*names}))}") for cell, names in masker.masked.items() if names}
-    for cell, warning in sorted(preprocessor.warnings | masked):
-        warn(f"cell {cell}: {''.join(char if char.isprintable() else repr(char)[1:-1] for char in warning)}")
-    return list(files)
+
+
+def _name_replaced_notebooks(
+    existing: stamp.ExistingOutput, names: Mapping[str, str], chapters: Sequence[Chapter]
+) -> Iterator[str]:
+    """Name the old hand-in's notebooks that the new one lacks. Of an earlier release's, only the title is known."""
+    for key, name in existing.notebooks.items():
+        if key not in names:
+            yield f"another {name}" if name in names.values() else name
+    title = "" if existing.notebooks else find_title(existing.text)
+    if title and all(title != find_title(chapter.markdown) for chapter in chapters):
+        yield f'"{title}"'
 
 
 def _delete_unused_pictures(pictures: set[Path], ends: list[Path]) -> None:
@@ -69,37 +112,13 @@ def _delete_unused_pictures(pictures: set[Path], ends: list[Path]) -> None:
             picture.unlink()
 
 
-def _read_executed_notebook(file: Path, allow_errors: bool) -> Any:
-    try:
-        notebook = nbformat.reads(file.read_text(encoding="utf-8-sig"), as_version=4)  # type: ignore[no-untyped-call]
-        incomplete = find_incomplete_cells(notebook.cells)
-    except (ValueError, AttributeError, TypeError, nbformat.ValidationError):
-        raise BadInput(f"{file} is not a Jupyter notebook") from None
-    if allow_errors or not (problems := incomplete.describe_each()):
-        return notebook
-    number, problem = next(iter(problems.items()))
-    advice = "run all cells and save the notebook, or pass papermill's output notebook"
-    if incomplete.failed:
-        advice = f"fix the error, then {advice}. If the error is expected, tag the cell `raises-exception`"
-    raise BadInput(f"{file}: cell {number} {problem}; {advice}. To export the rest anyway, pass --allow-errors")
-
-
-def _append_checksum(text: str) -> str:
-    return f"{text}{_CHECKSUM_PREFIX}{compute_checksum(text.encode())} -->\n"
-
-
-def _check_overwrite(output: Path, pictures: Mapping[Path, bytes]) -> list[Path]:
+def _check_overwrite(output: Path, existing: stamp.ExistingOutput, pictures: Mapping[Path, bytes]) -> list[Path]:
     """Raise BadInput if the student wrote or edited the output or a picture. Return the pictures of the old output."""
-    # Git may have changed the line endings.
-    old_text = output.read_bytes().decode(errors="replace").replace("\r\n", "\n") if output.exists() else ""
     stored = (output.parent / f"{output.stem}_files").glob("[0-9a-f]" * 12 + ".*")
-    old_pictures = [file for file in stored if file in pictures or file.name in old_text]
+    old_pictures = [file for file in stored if file in pictures or file.name in existing.text]
     edited = [file for file in old_pictures if compute_checksum(file.read_bytes()) != file.stem]
-    if old_text and old_text != _append_checksum(old_text.rpartition(_CHECKSUM_PREFIX)[0]):
+    if not existing.is_replaceable:  # saved during the export
         edited.insert(0, output)
     if edited:
-        raise BadInput(
-            f"you wrote or edited {edited[0]}, so nothing was overwritten; rename it, or choose another output with "
-            "-o. To have your text in every hand-in, put it into a new Markdown cell of the notebook"
-        )
+        raise BadInput([validation.describe_edited_file(file) for file in edited], subject="output")
     return old_pictures

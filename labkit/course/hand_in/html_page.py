@@ -7,13 +7,14 @@ import html
 import re
 from collections.abc import Mapping
 from typing import Any
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from bs4 import BeautifulSoup
 from markdown_it import MarkdownIt
 
 from labkit.course.hand_in.pictures import MIME_TYPES
 
+CHAPTER_ANCHOR_PREFIX = "labkit-notebook-"
 _META = '<meta charset="utf-8">\n<meta name="viewport" content="width=device-width, initial-scale=1">'
 _WITH_INTERVAL = re.compile(r"(.+ )(\(\S+ … \S+\))")  # +8 % (−6 … +23)
 _STYLE = """
@@ -45,19 +46,63 @@ pre { background: #f6f8fa; padding: 1em; white-space: pre-wrap; overflow-wrap: a
   p:not(:has(img)):has(+ table, + pre, + p > img), tr:has(b, strong) { break-after: avoid }
 }
 """
+_CHAPTER_STYLE = """@media screen { section { border-top: 1px solid #d0d7de; margin-top: 2em } }
+section + section { break-before: page }
+"""
 
 
 def render_page(markdown: str, pictures: Mapping[str, bytes], default_title: str) -> str:
     """Render one HTML file that needs no network. nbconvert's HTML templates load their scripts from a CDN."""
-    body = BeautifulSoup(MarkdownIt("gfm-like", {"linkify": False}).render(markdown), "html.parser")
+    body = _parse_markdown(markdown)
     for image in body.find_all("img", src=True):
         if (path := unquote(image["src"])) in pictures:
             image["src"] = f"data:{MIME_TYPES.guess_type(path)[0]};base64,{base64.b64encode(pictures[path]).decode()}"
     for heading in body.find_all(re.compile(r"^h\d")):
         heading["id"] = heading.get_text().replace(" ", "-")  # as in JupyterLab
     _set_line_breaks_in_tables(body)
-    title = html.escape(body.h1.get_text() if body.h1 else default_title)
-    return f"<!DOCTYPE html>\n{_META}\n<title>{title}</title>\n<style>{_STYLE}</style>\n{body}"
+    title, style = body.h1.get_text() if body.h1 else default_title, _STYLE
+    if sections := _wrap_chapters(body):
+        _rename_repeated_anchors(sections)
+        title = " · ".join(dict.fromkeys(section.h1.get_text() for section in sections if section.h1))
+        style += _CHAPTER_STYLE
+    return f"<!DOCTYPE html>\n{_META}\n<title>{html.escape(title)}</title>\n<style>{style}</style>\n{body}"
+
+
+def find_title(document: str) -> str:
+    """Return the plain text of the first top-level heading in Markdown or HTML, or "" if there is none."""
+    heading = _parse_markdown(document).h1
+    return " ".join(heading.get_text().split()) if heading else ""
+
+
+def _parse_markdown(markdown: str) -> Any:
+    return BeautifulSoup(MarkdownIt("gfm-like", {"linkify": False}).render(markdown), "html.parser")
+
+
+def _wrap_chapters(body: Any) -> list[Any]:
+    """Replace each chapter's anchor with a <section> that holds the chapter, and return the sections."""
+    sections: list[Any] = []
+    for element in list(body.children):
+        if element.name == "p" and (anchor := element.select_one(f'a[name^="{CHAPTER_ANCHOR_PREFIX}"]')):
+            sections.append(body.new_tag("section", id=anchor["name"]))
+            element.replace_with(sections[-1])
+        elif sections:
+            sections[-1].append(element)
+    return sections
+
+
+def _rename_repeated_anchors(sections: list[Any]) -> None:
+    """Keep a notebook's links to its own headings in its chapter: two copies of a lab have the same headings."""
+    earlier: set[str] = set()
+    for section in sections:
+        targets = [(element, key) for key in ("id", "name") for element in section.select(f"[{key}]")]
+        names = {unquote(element[key]) for element, key in targets}
+        renamed = {name: f"{section['id']}-{name}" for name in names & earlier}
+        for element, key in targets:
+            element[key] = renamed.get(unquote(element[key]), element[key])
+        for link in section.select('a[href^="#"]'):
+            if name := renamed.get(unquote(link["href"][1:])):
+                link["href"] = f"#{quote(name)}"
+        earlier |= names
 
 
 def _set_line_breaks_in_tables(body: Any) -> None:

@@ -69,20 +69,28 @@ class PictureCollector:
                 except (OSError, ValueError, ElementTree.ParseError):
                     self._warn(f"left out the picture {unquote(url.partition(',')[0])}, which is missing or unreadable")
                     image.replace_with(image.get("alt", ""))
-            elif self._output.suffix.lower() == ".html":
+            elif self._output.suffix.lower() != ".md":
                 self._warn(f"the picture {url} needs the network; download it, and show the file instead")
 
     def _relocate_links(self, page: Any) -> None:
         for link in page("a", href=True):
-            path, separator, fragment = link["href"].partition("#")
+            path = link["href"].partition("#")[0]
             course_page = re.search(r"(\.\./docs/|\b\d+_)\w+\.(md|ipynb)$", path)
             if course_page and ":" not in path and _is_labkit_page(Path(path).name):
                 link.unwrap()  # the reader has no copy of labkit's manual and notebooks
             elif (scheme := re.match(r"([\w+]+):", path)) and scheme[1].lower() not in nh3.ALLOWED_URL_SCHEMES:
                 self._warn(f"left out the target of the link {link.get_text()!r}")
-            elif path and not scheme and not path.startswith("/"):
-                relative = Path(os.path.relpath(self._folder / unquote(path), self._output.parent))
-                link["href"] = quote(relative.as_posix(), safe="/?=&") + separator + fragment
+            elif path and not scheme:
+                self._relocate_file_link(link)
+
+    def _relocate_file_link(self, link: Any) -> None:
+        path, separator, fragment = link["href"].partition("#")
+        if self._output.suffix.lower() == ".pdf":  # the browser would store an absolute path on the student's machine
+            self._warn(f"left out the target of the link {link.get_text()!r}; in a PDF, link to a web address")
+            del link["href"]
+        elif not path.startswith("/"):
+            relative = Path(os.path.relpath(self._folder / unquote(path), self._output.parent))
+            link["href"] = quote(relative.as_posix(), safe="/?=&") + separator + fragment
 
     def _add_picture(self, url: str) -> str:
         if url.startswith("data:"):

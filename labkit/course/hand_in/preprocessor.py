@@ -16,34 +16,51 @@ from labkit.course.hand_in.bundles import BundleConverter
 from labkit.course.hand_in.execution import HAND_IN_CALL, find_incomplete_cells
 from labkit.course.hand_in.jupyter_markdown import PARSER
 from labkit.course.hand_in.masking import SecretMasker
+from labkit.course.hand_in.outdated import describe_outdated_cells
 from labkit.course.hand_in.pictures import PictureCollector
 from labkit.course.hand_in.repeated_warnings import remove_repeated_warnings
 
+_OUT_OF_DATE = "out of date"
+
 
 class HandInPreprocessor:
-    """Converts cells to Markdown, and collects their `pictures` and the `warnings` for the terminal."""
+    """Converts cells to Markdown, and collects their `pictures` and the `warnings` for the terminal.
+
+    `defects` maps "incomplete" and "out of date", where they apply to the notebook, to their masked explanations.
+    """
 
     def __init__(self, masker: SecretMasker, notebook_folder: Path, output: Path, *, with_code: bool) -> None:
         self._masker, self._with_code = masker, with_code
         self.pictures = PictureCollector(notebook_folder, output, self._warn)
         self._converter = BundleConverter(masker, self.pictures, self._warn)
         self.warnings: set[tuple[int, str]] = set()
+        self.defects: dict[str, str] = {}
         self._problems: dict[int, str] = {}
 
     def convert(self, cells: list[Any]) -> str:
+        incomplete = find_incomplete_cells(cells)
+        notes = {"incomplete": incomplete.summarize(), _OUT_OF_DATE: describe_outdated_cells(cells)}
+        self.defects = {defect: self._masker.mask_text(note) for defect, note in notes.items() if note}
+        self._masker.masked.clear()  # what was masked so far is in no cell of this notebook
         worksheet.extract_answers(cells)
         remove_repeated_warnings(cells)
-        incomplete = find_incomplete_cells(cells)
         self._problems = incomplete.describe_each()
         summary = worksheet.find_summary(cells)
         blocks = self._convert_cells(cells, {*range(1, len(cells) + 1)} - summary)
         below_title = next((index for index, block in enumerate(blocks, 1) if block.startswith("# ")), 0)
         blocks[below_title:below_title] = self._convert_cells(cells, summary)
-        if self._problems:
-            note = escape_markdown(self._masker.mask_text(incomplete.summarize()))
-            blocks.insert(below_title, f"**This report is incomplete.** {note}")
+        for defect, note in reversed(self.defects.items()):
+            blocks.insert(below_title, f"**This report is {defect}.** {escape_markdown(note)}")
         # The comment keeps a block from continuing the list of the previous block.
         return "\n".join(re.sub(r"^(?=\s|\d+[.)]\s)", "<!-- -->\n\n", block) + "\n" for block in blocks)
+
+    def list_messages(self) -> list[str]:
+        """List the lines for the terminal. Call this before the masker is used for another notebook."""
+        masked = {(cell, f"masked {', '.join(sorted(names))}") for cell, names in self._masker.masked.items()}
+        messages = [f"cell {cell}: {warning}" for cell, warning in sorted(self.warnings | masked)]
+        if note := self.defects.get(_OUT_OF_DATE):
+            messages.append(f"{_OUT_OF_DATE}: {note}")
+        return messages
 
     def _convert_cells(self, cells: list[Any], numbers: set[int]) -> list[str]:
         """Convert the cells with these numbers, last first, because a heading is kept only if content follows it."""

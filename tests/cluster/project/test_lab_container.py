@@ -178,3 +178,6 @@ def test_each_lab_runs_in_the_container_and_is_handed_in(root_lab, number):
             lab.compose(*stack, "down", "--volumes", "--timeout=0")
     lab.compose("run", "--rm", "lab", "labkit", "hand-in", f"lab{number}.ipynb", "-o", f"report{number}/README.md")
     assert list((lab.folder / f"report{number}").rglob("*.png"))
+    as_pdf = f"labkit hand-in lab{number}.ipynb -o x.pdf 2>&1"  # the image has no browser
+    assert "-o x.html" in lab.compose("run", "--rm", "lab", "sh", "-c", as_pdf, exit_code=2)
+    assert not (lab.folder / "x.pdf").exists()

@@ -145,7 +145,7 @@ def test_refuses_unexecuted_failed_and_invalid_notebooks(export, tmp_path):
     for cell in (new_code_cell("1"), code(new_output("error", ename="KeyError", evalue="", traceback=[]))):
         assert not export(code(), cell, exit_code=2).parent.exists()
         assert "--allow-errors" in export.stderr
-    export(code(), name="report.pdf", exit_code=2)
+    export(code(), name="report.docx", exit_code=2)
     for text in ("", "[]", "{}", '{"nbformat": 4}'):
         (tmp_path / "bad.ipynb").write_text(text)
         assert run_hand_in(tmp_path / "bad.ipynb").exit_code == 2
