@@ -26,7 +26,6 @@ _POLL_INTERVAL_S = 0.1
 _MAX_SCREENSHOT_HEIGHT = 1800
 """In pixels. A longer notebook is split into several screenshots."""
 _SETTINGS = {
-    "notebook-extension/tracker": {"windowingMode": "none"},  # keep off-screen cells in the DOM
     "apputils-extension/notification": {"fetchNews": "false", "checkForUpdates": False},
     "docmanager-extension/plugin": {"autosave": False},
 }
@@ -115,6 +114,10 @@ class JupyterLab:
         )
         error = self.cells()[number].error
         assert not error, f"cell {number}: {error}"
+
+    def run_all(self) -> None:
+        """Execute the command Run All Cells, without waiting for the cells."""
+        self.browser.evaluate("void jupyterapp.commands.execute('notebook:run-all-cells')")
 
     def text(self, within: str = ".jp-Notebook") -> str:
         """Return the visible text inside the selector `within`. Collapsed sections are left out."""
@@ -207,10 +210,14 @@ def _find_clickable_js(words: str, within: str) -> str:
 
 
 @contextlib.contextmanager
-def launch_jupyterlab(browser: Browser, working_folder: Path) -> Iterator[JupyterLab]:
-    """Run `labkit lab FOLDER` with isolated settings. Notebooks already in FOLDER/my_notebooks are kept."""
+def launch_jupyterlab(browser: Browser, working_folder: Path, windowing_mode: str = "none") -> Iterator[JupyterLab]:
+    """Run `labkit lab FOLDER` with isolated settings. Notebooks already in FOLDER/my_notebooks are kept.
+
+    `windowing_mode` is JupyterLab's setting. Only "none" renders off-screen cells, as `text` and `click` need.
+    """
     jupyter_home = working_folder / ".jupyter"
-    for plugin, settings in _SETTINGS.items():
+    windowing = {"notebook-extension/tracker": {"windowingMode": windowing_mode}}
+    for plugin, settings in (_SETTINGS | windowing).items():
         file = jupyter_home / "settings" / "@jupyterlab" / f"{plugin}.jupyterlab-settings"
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(json.dumps(settings))
