@@ -33,7 +33,7 @@ def _import_renderer() -> Any:
 @click.command("report")
 @click.argument("run_name", metavar="RUN")
 @make_output_option("Write a copy of the report to this file.")
-@click.option("--pdf", "as_pdf", is_flag=True, help="Write the report as PDF; needs Chromium or Chrome.")
+@click.option("--pdf", "as_pdf", is_flag=True, help="Write the report as PDF; needs Chromium, Chrome or Edge.")
 @threshold_options.add_threshold_options
 @no_report_option
 @full_summary_option

@@ -65,7 +65,7 @@ class _KernelPage:
 
     def describe_outdated_cells(self) -> str:
         self._update_current_cell()
-        return describe_outdated_page(list(self._cells.values()))
+        return describe_outdated_page(sorted(self._cells.values(), key=lambda cell: not cell.record.is_parameter_cell))
 
     def finish_cell(self) -> None:
         from IPython.core.displaypub import CapturingDisplayPublisher
