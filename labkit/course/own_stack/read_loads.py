@@ -52,6 +52,9 @@ class ReadLoads(LabProject):
         is_first_step = (step, pair) == ("before", 1)
         if pair == 1:
             self._unfinished_steps |= {step, "after"}
+        else:
+            with contextlib.suppress(RunNotFound):  # a later pair counts only as long as this first pair does
+                mark_runs_shown(self._open_step("after").values())
         self._move_reads(stack, step)
         requests = self.wait_for_backend(api.define_reads)
         if not (is_first_step and self._reuse_loads_without_replicas(stack, requests)):
