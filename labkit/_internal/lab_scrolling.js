@@ -9,8 +9,9 @@ const isRunningOrQueued = (cell) => cell.querySelector(".jp-InputPrompt")?.textC
 const getCellIndex = (cell) => Number(cell.dataset.windowedListIndex);
 // The windowing mode "full" hides an off-screen code cell in one of two ways, and detaches its prompt and editor.
 const isRendered = (cell) => cell.style.display !== "none" && cell.style.opacity !== "0";
-// A browser's background tab gets no frames, so nothing is polled there.
-const waitForFrame = (delayMs) => new Promise((resolve) => setTimeout(() => requestAnimationFrame(resolve), delayMs));
+// Polling uses a timer, because each animation frame costs CPU that the running load test needs.
+const waitForPoll = () => new Promise((resolve) => setTimeout(resolve, POLL_MS));
+const waitForFrame = () => new Promise((resolve) => requestAnimationFrame(() => setTimeout(resolve)));
 
 // Tell Run All from a student who runs single cells. JupyterLab never queues an empty cell.
 function isQueuedToEnd(notebook, cell) {
@@ -56,13 +57,13 @@ class CellFollower {
     if (this.isOnFinding) return;
     this.cell = cell;
     this.isOnFinding = isFinding;
-    await waitForFrame(POLL_MS); // skips the cells that finish at once
+    await waitForPoll(); // skips the cells that finish at once
     let settledPolls = 0;
     while (settledPolls < SETTLING_POLLS && this.isFollowing(cell)) {
-      const isBehindOtherTab = !this.scroller.clientHeight;
+      const isBehindOtherTab = document.hidden || !this.scroller.clientHeight;
       const hasMoved = !isBehindOtherTab && this.scrollTowardsCell();
       settledPolls = hasMoved || isBehindOtherTab || isRunningOrQueued(cell) ? 0 : settledPolls + 1;
-      await waitForFrame(hasMoved ? 0 : POLL_MS);
+      await (hasMoved ? waitForFrame() : waitForPoll());
     }
   }
 
