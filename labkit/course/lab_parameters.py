@@ -50,6 +50,8 @@ class LabParameters(Parameters):
     """The parameters that a load records unchanged, by the variable that the load's cell assigns."""
     variables_changed_by_load: ClassVar[tuple[str, ...]] = ()
     """The variables with servers whose state after the lab's load is a result of that run."""
+    can_resume: ClassVar[bool] = False
+    """Whether the lab goes on from stored runs, perhaps days later."""
 
     cluster_name: str
 
@@ -104,11 +106,14 @@ class ReadReplicasLab(LabParameters):
         "connections": "connections that they share, without a quota",
         "processes": "load generators",
         "policy": "choice of a replica",
-        "duration_s": "measured seconds per query and arm",
+        "duration_s": "measured seconds per query and arm (primary only, or replicas)",
         "quota_cpus": "CPU quota per server in the last test, cores",
         "turns_s": "measured seconds per arm with that quota",
     }
-    load_options: ClassVar = {"runs": ("vus", "connections", "policy", "duration_s"), "limited": ("vus", "policy")}
+    load_options: ClassVar = {
+        "runs": ("users", "vus", "connections", "policy", "duration_s"),
+        "limited": ("users", "vus", "policy"),
+    }
 
     provider: OfferedProviderName = "embedded"
     cluster_name: str = "lab-read-replicas"
@@ -188,6 +193,7 @@ class OwnExperimentLab(_LabThatKills):
         "vus": "virtual users of the read loads",
         "duration_s": "seconds per load test or phase",
     }
+    load_options: ClassVar = {"runs": ("users",), "reads": ("users",)}
 
     cluster_name: str = "lab-own-experiment"
     users: int = _load_option("users", 200_000, low=1)
@@ -211,6 +217,7 @@ class OwnStackLab(LabParameters):
         "write_s": "seconds of writing before any failure",
     }
     setup_parameters = ("project",)
+    can_resume = True
 
     project: Any = None
     cluster_name: str = "lab-4-example"

@@ -10,6 +10,7 @@ import nbformat
 import pytest
 from fixtures.hand_ins import run_hand_in
 from fixtures.lab_sessions import open_lab
+from nbclient.exceptions import CellExecutionError
 
 from labkit.course.hand_in.outdated import describe_outdated_cells
 
@@ -36,6 +37,11 @@ LAB_1 = [
     ("no quota", lambda lab: (lab.set(quota_cpus=0), lab.run(START, QUOTA, WARNINGS)), [QUOTA_TABLE]),
     ("the length of the skipped test", lambda lab: (lab.run(QUOTA_TABLE), lab.set(turns_s=9)), []),
     ("the lab's variable reused", lambda lab: (lab.add('runs = {"get-user": mine}'), lab.run(CHART)), [CHART]),
+    (
+        "a table of another size",
+        lambda lab: (lab.add("labkit.seed(cluster, users=500)"), lab.run(LOADS)),
+        [PARAMETERS, START, "labkit.seed(", LOADS, WAITS],
+    ),
 ]
 
 MODE, MODE_CHECK, KILL, POSITIONS = "standby_names =", "REPLICATION =", "old.kill()", "POSITION ="
@@ -109,3 +115,5 @@ def test_reruns_of_lab_2_in_a_front_end_without_cell_ids(tmp_path):
         assert "out of date" not in report + messages
         assert "With synchronous replication (`ANY 1`), 0 of" in report
         assert f"asynchronous replication lost {lost} " in report
+        with pytest.raises(CellExecutionError, match="already promoted"):
+            lab.edit("other, new =", "new, other =")

@@ -22,7 +22,9 @@ def describe_outdated_cells(cells: list[Any]) -> str:
     for lab in range(1, len(outline.LABS) + 1):  # a student may have joined several labs in one notebook
         if of_lab := {number: record for number, record in records.items() if record.lab == lab}:
             problems.append(describe_outdated_page(_build_page(cells, of_lab, LabCells(lab))))
-    return " ".join(filter(None, problems))
+    if not any(problems):
+        return ""
+    return " ".join([*filter(None, problems), "Cells are counted from the top, with the Markdown cells."])
 
 
 def _read_record(cell: Any) -> CellRecord | None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import datetime as dt
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from labkit._internal.number_formatting import join_with_and
 from labkit.course.provenance.records import CellRecord, RunReference
+
+_MAX_DATE_ERROR = dt.timedelta(hours=12)  # Students start a finished lab's servers again for loads of their own.
 
 
 @dataclass(frozen=True)
@@ -24,14 +27,20 @@ def describe_outdated_page(cells: Sequence[PageCell]) -> str:
     page = _Page(cells)
     if conflicts := page.describe_conflicting_conditions():
         # The servers' state depends on the parameters too, so rerunning only the named cells is not enough.
-        return f"{' '.join(conflicts)} Set the parameters in the first code cell, and run all cells again."
+        advice = "Run all cells again. If your own code sets such a parameter, first rename or remove it there."
+        return " ".join([*conflicts, advice])
+    if dated := page.list_cells_with_later_date():
+        return f"The date and the machine in {_name_cells(dated)} were read long after the runs. Run all cells again."
     if taken_over := page.list_cells_with_added_runs():
         return (
             f"A load from an added cell has replaced the lab's own in {_name_cells(taken_over)}. "
             "Give its variable another name, and run all cells again."
         )
     if outdated := page.list_cells_with_replaced_runs():
-        return f"Some results come from an earlier run than the others. Rerun {_name_cells(outdated)}, or all cells."
+        return (
+            "Some results come from an earlier run than the others. If the lab's last cell has deleted the servers, "
+            f"run all cells again. Otherwise rerun {_name_cells(outdated)}."
+        )
     return ""
 
 
@@ -52,6 +61,14 @@ class _Page:
                 clauses = [f"{value} in {_name_cells(cells)}" for value, cells in cells_by_value.items()]
                 sentences.append(f"The parameter {name} was {', but '.join(clauses)}.")
         return sentences
+
+    def list_cells_with_later_date(self) -> list[PageCell]:
+        """Return the cells that show the date of a later start of the lab than that of its runs."""
+        dated = [cell for cell in self._checked if cell.record.shows_date_of_runs]
+        if not dated or not self._lab_runs:
+            return []
+        latest = min(run.started for run in self._lab_runs) + _MAX_DATE_ERROR
+        return [cell for cell in dated if cell.record.lab_started > latest]
 
     def list_cells_with_added_runs(self) -> list[PageCell]:
         """Return the lab's cells that show a student's additional load instead of the lab's run of that step."""
@@ -76,7 +93,7 @@ class _Page:
     def _is_replaced(self, run: RunReference) -> bool:
         if run.id in self._added_ids:
             return False
-        newer_ids = {each.id for each in self._lab_runs if each.step == run.step and each.started_utc > run.started_utc}
+        newer_ids = {each.id for each in self._lab_runs if each.step == run.step and each.started > run.started}
         if run.id in self._measured_ids:  # an edited lab may measure the same load twice
             return bool(newer_ids - self._measured_ids)
         return bool(newer_ids) or self._has_other_conditions(run)
@@ -89,11 +106,13 @@ class _Page:
 
 def _group_by_condition(cells: Sequence[PageCell]) -> dict[str, dict[str, list[PageCell]]]:
     """Return the cells by parameter and value."""
-    last_start = max((cell.record.lab_started_utc for cell in cells), default="")
+    if not cells:
+        return {}
+    last_start = max(cell.record.lab_started for cell in cells)
     groups: dict[str, dict[str, list[PageCell]]] = {}
     for cell in cells:
         # Between the parameter cell and the lab's start, another cell may override values, as papermill's does.
-        if cell.record.is_parameter_cell and cell.record.lab_started_utc < last_start:
+        if cell.record.is_parameter_cell and cell.record.lab_started < last_start:
             continue
         for name, value in sorted(cell.record.conditions):
             groups.setdefault(name, {}).setdefault(value, []).append(cell)

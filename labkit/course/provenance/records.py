@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pydantic import BaseModel
+from pydantic import AwareDatetime, BaseModel
 
 Conditions = frozenset[tuple[str, str]]
 """Parameters that shape a result, as pairs of a name and the text of its value."""
@@ -13,7 +13,7 @@ class RunReference(BaseModel, frozen=True):
 
     id: str
     step: str
-    started_utc: str
+    started: AwareDatetime
     conditions: Conditions = frozenset()
 
 
@@ -21,11 +21,12 @@ class CellRecord(BaseModel, frozen=True):
     """The runs that a cell measured, those that it read from other cells or from the store, and its parameters."""
 
     lab: int
-    lab_started_utc: str
+    lab_started: AwareDatetime
     measured: frozenset[RunReference] = frozenset()
     read: frozenset[RunReference] = frozenset()
     conditions: Conditions = frozenset()
     is_parameter_cell: bool = False
+    shows_date_of_runs: bool = False
 
     @property
     def runs(self) -> frozenset[RunReference]:

@@ -53,7 +53,7 @@ class Tracer:
 
     def restart(self) -> None:
         """Record the parameters with which the lab starts."""
-        self._started_utc = dt.datetime.now(dt.UTC).isoformat(timespec="microseconds")
+        self._started = dt.datetime.now(dt.UTC)
         self._initial_values = self._read_values()
         self._last_used_values = dict(self._initial_values)
         history = reversed(self._namespace.get("In", ()))
@@ -67,9 +67,7 @@ class Tracer:
         """Return the record of the parameter cell, which has its values only if it was edited since the start."""
         is_edited = code.strip() != self._parameter_code.strip()
         conditions = frozenset(self._read_values().items() if is_edited else ())
-        return CellRecord(
-            lab=self.lab, lab_started_utc=self._started_utc, conditions=conditions, is_parameter_cell=True
-        )
+        return CellRecord(lab=self.lab, lab_started=self._started, conditions=conditions, is_parameter_cell=True)
 
     def trace(self, execution: Execution) -> CellRecord:
         """Return the record of any other cell, and remember what its variables were computed from."""
@@ -82,10 +80,11 @@ class Tracer:
             self._assign(self._parameters.variables_changed_by_load, measured)
         return CellRecord(
             lab=self.lab,
-            lab_started_utc=self._started_utc,
+            lab_started=self._started,
             measured=measured,
             read=read - measured,
             conditions=conditions,
+            shows_date_of_runs=execution.shows_conditions and not self._parameters.can_resume,
         )
 
     def _read_values(self) -> dict[str, str]:
@@ -145,7 +144,8 @@ class Tracer:
 
 
 def _refer_to_run(run: Run, conditions: Conditions) -> RunReference:
-    return RunReference(id=run.id, step=_name_step(run), started_utc=run.record.epoch.utc, conditions=conditions)
+    started = dt.datetime.fromisoformat(run.record.epoch.utc)
+    return RunReference(id=run.id, step=_name_step(run), started=started, conditions=conditions)
 
 
 def _name_step(run: Run) -> str:
