@@ -16,9 +16,11 @@ import pytest
 from bs4 import BeautifulSoup
 from click.testing import Result
 from fixtures.command_line import invoke
+from fixtures.run_records import a_host_cpu
 from fixtures.synthetic_runs import Recipe, build
 from papermill.exceptions import PapermillExecutionError
 
+import labkit
 from labkit._internal import paths
 from labkit.analysis.report import report
 from labkit.analysis.summaries import run_comparison
@@ -111,7 +113,7 @@ def test_report_collapses_code_and_gives_every_figure_an_aria_label(page: str) -
 
 
 def test_report_includes_the_extra_sections_and_omits_the_lesson_quiz(page: str) -> None:
-    for words in ("What was the bottleneck?", "labkit.tables.littles_law(run)", "max_in_flight = 10000"):
+    for words in ('id="what-was-the-bottleneck"', "labkit.tables.littles_law(run)", "max_in_flight = 10000"):
         assert words in page
     assert "lesson.guess()" not in page
     assert page.count("<h3>The run<") == 1
@@ -149,3 +151,13 @@ def test_comparison_report_and_lesson_page_show_both_runs(runs: tuple[Run, Run],
     lesson = (tmp_path / "lesson.md").read_text(encoding="utf-8")
     below = 'From run <a href="1.html#made">a/1</a> and run <a href="2.html#made">a/2</a>'
     assert lesson.count(below) == lesson.count("<figure>") >= 2
+
+
+def test_report_has_one_section_on_the_limit_with_both_anchors(make_run) -> None:
+    run = make_run(workloads=("get-user",), rounds=3, rate=200.0, host_cpu=a_host_cpu())
+    found = BeautifulSoup(labkit.report(run).read_text(encoding="utf-8"), "html.parser")
+    (tables,) = found.select("#what-was-the-bottleneck")
+    assert tables.table
+    assert tables.find_parent("section").h2["id"] == "limits"
+    assert "bottleneck" not in found.nav.text
+    assert all(found.find(id=link["href"][1:]) for link in found.select('a[href^="#"]'))

@@ -27,6 +27,8 @@ _HERE = Path(__file__).parent
 _CONCLUSION_HEADING = "What we learned"
 _OVER_TIME, _NOTES, _DATA = "All metrics over time", "Notes and warnings", "Raw data (CSV)"
 _WAITS, _PRIMARY, _LIMITS = "Wait events", "The primary's resources", "What limited throughput"
+_BOTTLENECK_HEADING, _BOTTLENECK_ID = "What was the bottleneck?", "what-was-the-bottleneck"
+_BOTTLENECK_LABEL = "Tables and method"
 _METHOD_HEADINGS = (INTRODUCTION_HEADING, "The run", "What you need", "Parameters", "Where this was measured", "Terms")
 _RESERVED_IDS = ("made", "replay", "limits", "primary", "over-time", "waits", "details", "method")
 """The ids that no section of a notebook may have."""
@@ -62,11 +64,14 @@ class ReportFrontMatter:
 def render_page(notebook: Document, front: ReportFrontMatter) -> str:
     """Render a self-contained HTML page. Its Content-Security-Policy allows only our scripts, and no requests."""
     title, all_sections = render_sections(notebook, without=_CONCLUSION_HEADING if front.answer else "")
-    results, expanded = _list_result_sections(all_sections, front), _list_expanded_groups(front)
+    bottleneck, all_sections = _split_off_bottleneck(all_sections) if front.limits else (Markup(), all_sections)
+    results, expanded = _list_result_sections(all_sections, front), _list_expanded_groups(front, bottleneck)
     method = [section for section in all_sections if section.heading in _METHOD_HEADINGS]
     method.sort(key=lambda section: _METHOD_HEADINGS.index(section.heading))
     with_ids = list(zip([*results, *method], _assign_section_ids([*results, *method]), strict=True))
     anchors = {section.heading: name for section, name in with_ids}
+    if bottleneck:
+        anchors[_BOTTLENECK_HEADING] = _BOTTLENECK_ID
     collapsed = [_render_collapsed_section(section, name) for section, name in with_ids]
     links = [("Replay", "replay")] if front.replay else []
     links += [(heading, name) for heading, name, _ in expanded]
@@ -90,11 +95,18 @@ def render_page(notebook: Document, front: ReportFrontMatter) -> str:
     return _render_html_document(title, main + tag("footer", front.footer))
 
 
-def _list_expanded_groups(front: ReportFrontMatter) -> list[tuple[str, str, list[Markup]]]:
+def _split_off_bottleneck(sections: Sequence[Section]) -> tuple[Markup, list[Section]]:
+    """Render the section on the bottleneck as the collapsed end of "What limited throughput"; return the others too."""
+    parts = [part for section in sections if section.heading == _BOTTLENECK_HEADING for part in section.parts]
+    others = [section for section in sections if section.heading != _BOTTLENECK_HEADING]
+    return _render_collapsed_section(Section(_BOTTLENECK_LABEL, parts), _BOTTLENECK_ID) if parts else Markup(), others
+
+
+def _list_expanded_groups(front: ReportFrontMatter, bottleneck: Markup) -> list[tuple[str, str, list[Markup]]]:
     """Return the heading, id and content of each group that a reader sees without a click."""
     groups = []
     if front.limits:
-        groups.append((_LIMITS, "limits", [Markup(front.limits)]))
+        groups.append((_LIMITS, "limits", [Markup(front.limits), bottleneck]))
     if front.primary_table:
         groups.append((_PRIMARY, "primary", [tag("div.scrolls", front.primary_table, tabindex=0)]))
     if front.over_time:

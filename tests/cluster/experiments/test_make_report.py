@@ -166,7 +166,9 @@ def test_terminal_shows_throughput_p50_and_p99_and_each_change_is_the_ratio_of_i
 def test_report_page_shows_every_metric_without_a_click(made):
     run, _ = made
     page = run.report_path.read_text(encoding="utf-8")
-    visible = page[page.index("<main") : page.index("<details")]
+    start = page.index('id="over-time"')
+    assert page.count("<details", 0, start) == page.count("</details>", 0, start)
+    visible = page[start : page.index("<details", start)]
     titles = ["Throughput", "Latency", "CPU", "Load average", "Memory", "Disk reads", "Disk writes"]
     titles += ["Page cache", "Network received", "Network sent"] * (run.record.provider == "docker")
     if procfs.HAS_PROCFS or run.record.provider == "docker":

@@ -104,7 +104,7 @@ def test_findings_name_labkit_first_and_each_workloads_limit_and_cut_no_result(m
     page = BeautifulSoup(labkit.report(run).read_text(encoding="utf-8"), "html.parser")
     section = page.find(id="limits").parent
     assert len(section.select(".bars .track")) == 4
-    assert [" ".join(item.text.split()).partition(". ")[2] for item in section("li")] == list(
+    assert [" ".join(item.text.split()).partition(". ")[2] for item in section.ul("li")] == list(
         labkit.frames.saturation(run)["text"]
     )
 
