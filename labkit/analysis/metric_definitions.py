@@ -15,6 +15,9 @@ _DIVISORS = {"MiB": MIB, "MiB/s": MIB, "KiB of WAL": 1024, "% of requests": 0.01
 _OWN, _DOCKER = ("embedded", "docker"), ("docker",)  # the providers of labkit's own servers, and of containers
 CONTAINER_PROVIDERS = ("docker", "compose")
 """The providers whose nodes are measured with `docker stats`."""
+NOTABLE_DISK_MIB_PER_S = 1.0
+"""A lower disk rate is a server's background activity, which a chart must not magnify."""
+_DISK_COLUMNS = frozenset({"read_bytes_per_s", "written_bytes_per_s"})
 
 
 @dataclass(frozen=True)
@@ -54,6 +57,11 @@ class MetricDefinition:
         if (self.columns, self.unit) == (("failures_per_minute",), "requests/s"):
             return 60.0
         return _DIVISORS.get(self.unit, 1.0)
+
+    @property
+    def min_axis_top(self) -> float:
+        """The value in `unit` that a y axis of this metric always covers."""
+        return NOTABLE_DISK_MIB_PER_S if _DISK_COLUMNS.intersection(self.columns) else 0.0
 
     @property
     def is_per_node(self) -> bool:

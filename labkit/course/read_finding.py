@@ -19,6 +19,7 @@ from labkit.analysis.frames import compared_loads, disturbed_blocks
 from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.saturation_rules import Saturation
+from labkit.analysis.metric_definitions import NOTABLE_DISK_MIB_PER_S
 from labkit.analysis.report.side_by_side_table import format_usage
 from labkit.analysis.summaries import paired_changes
 from labkit.analysis.summaries.load_comparison import estimate_change
@@ -26,6 +27,8 @@ from labkit.analysis.summaries.read_load_summary import describe_load
 from labkit.experiments.read_scaling import opening
 from labkit.results.schema.answer import KeyFigure
 from labkit.results.store import Run
+
+_KERNEL_DISK_SOURCES = ("wchar", "cgroup")  # pg_stat_io also counts reads from the page cache
 
 
 def describe_comparisons(runs: Mapping[str, Run]) -> list[str]:
@@ -60,7 +63,7 @@ def _describe_shared_cores(pairs: list[tuple[ComparedLoad, ComparedLoad]]) -> li
     cpu = opening.describe_primary_cpu(before.run, before.arm, after.arm)
     details = _describe_load_and_memory(before, after) if cpu else ""
     throughput = opening.describe_throughput(before.run, rows, limits)
-    return [opening.describe_generator_limit(limits), cpu, details, *throughput]
+    return [opening.describe_generator_limit(limits), cpu, details, _describe_disk_reads(pairs), *throughput]
 
 
 def _compare_throughput(before: ComparedLoad, after: ComparedLoad) -> list[KeyFigure]:
@@ -77,6 +80,29 @@ def _describe_load_and_memory(before: ComparedLoad, after: ComparedLoad) -> str:
         if math.isfinite(first + second) and not is_estimate and not before.is_shared_with_other_arms(primary, metric):
             clauses.append(f"its {name} went from {format_usage(first)} to {format_usage(second)} {unit}")
     return f"That was with {before.workload}, where {join_with_and(clauses)}." if clauses else ""
+
+
+def _describe_disk_reads(pairs: list[tuple[ComparedLoad, ComparedLoad]]) -> str:
+    """Give the primary's disk reads for each workload with notable ones, or state that its data was cached."""
+    rates = [(before.workload, _read_disk_mib_per_s(before), _read_disk_mib_per_s(after)) for before, after in pairs]
+    measured = [(workload, first, second) for workload, first, second in rates if math.isfinite(first + second)]
+    clauses = [
+        f"from {format_usage(first)} to {format_usage(second)} MiB/s with {workload}"
+        for workload, first, second in measured
+        if max(first, second) >= NOTABLE_DISK_MIB_PER_S
+    ]
+    if clauses:
+        return f"The primary's disk reads went {join_with_and(clauses)}."
+    if len(measured) < len(rates):
+        return ""
+    return f"The primary read less than {NOTABLE_DISK_MIB_PER_S:g} MiB/s from disk: the data that it needed was cached."
+
+
+def _read_disk_mib_per_s(load: ComparedLoad) -> float:
+    """Return the primary's disk reads; NaN unless the kernel counted them."""
+    if load.run.record.disk_write_source not in _KERNEL_DISK_SOURCES:
+        return math.nan
+    return load.read_figure(compared_loads.find_primary(load.run) or NO_NODE, "read_bytes_per_s") / MIB
 
 
 def chart_comparisons(runs: Mapping[str, Run]) -> Chart:

@@ -278,7 +278,7 @@ def _build_panels(load: _LoadTimeSeries, metric: MetricDefinition, lines: LinesB
             arm_label(column),
             [build_series(name, column, plot_lines[name]) for name in order if name in plot_lines],
             (_TIME_AXIS if has_rounds else _CONTINUOUS_TIME_AXIS) if has_time_axis else _LATENCY_AXIS,
-            Axis(unit=metric.unit),
+            Axis(unit=metric.unit, min_top=metric.min_axis_top),
             marks=load.faults[row, column] if has_time_axis else (),
             height=6,
             dividers=ends if has_time_axis and len(ends) <= _MAX_DIVIDERS else (),

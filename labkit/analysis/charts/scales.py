@@ -18,6 +18,7 @@ class Axis:
     log: bool = False
     low: float | None = None
     high: float | None = None
+    min_top: float = 0.0  # a linear axis covers this value too
 
     @property
     def label(self) -> str:
@@ -33,7 +34,7 @@ class Axis:
             padding = max(largest / smallest, 10.0) ** margin
             low, high = smallest / padding, largest * padding
         else:
-            low, largest = min([0.0, *finite]), max([0.0, *finite])
+            low, largest = min([0.0, *finite]), max([self.min_top, *finite])
             high = largest + margin * (largest - low) if largest > low else 1.0
         low, high = low if self.low is None else self.low, high if self.high is None else self.high
         return Scale(low, high if high > low else low + abs(low or 1.0), self.log)

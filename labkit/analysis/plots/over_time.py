@@ -291,7 +291,7 @@ def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Seque
         elif _show_note(ax, metric, column.run, line_chars):
             headroom = 1.4  # keep the lines below the note
     for ax in row:
-        extend_view(ax, "y", 0, headroom * top or 1.0)
+        extend_view(ax, "y", 0, headroom * max(top, metric.min_axis_top) or 1.0)
     label_y_axis(row[0], f"{metric.label or metric.name}\n{metric.unit}".strip())
     return entries
 

@@ -76,6 +76,8 @@ def _draw_metric(metric: MetricDefinition, frame: pd.DataFrame, ax: Axes) -> Axe
     label = metric.unit or "connections"
     if metric.frame == "per_second" and metric.name != "throughput":
         label = f"{metric.label or metric.name}, {metric.unit}"
+    if metric.min_axis_top:
+        ax.update_datalim([(0, metric.min_axis_top)], updatex=False)
     return _finish_axes(frame, ax, label)
 
 
