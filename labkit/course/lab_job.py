@@ -28,7 +28,7 @@ from labkit.clusters.providers.provider_metadata import (
     find_cluster_name_problems,
 )
 from labkit.clusters.system import local_ports
-from labkit.course import kill_finding, lab_report, read_finding
+from labkit.course import kill_finding, lab_report, memory_limit, read_finding
 from labkit.course.lab_parameters import LAB_PARAMETERS, LabParameters, OwnStackLab
 from labkit.course.own_stack import example_stack
 from labkit.course.own_stack.example_stack import DEFAULT_URL
@@ -98,12 +98,18 @@ class LabJob:
         self._labelled_parameters = labelled_parameters or {}
         self._setup_by_cluster: dict[tuple[str, str], Mapping[str, str]] = {}
 
+    def fit_settings(self, node_memory: str) -> dict[str, str] | None:
+        """Return the `settings` for `labkit.up` that fit shared_buffers to lab 1's `node_memory`; None if it is ""."""
+        return memory_limit.fit_settings(node_memory) if node_memory else None
+
     def show_conditions(self, cluster: Cluster, facts: Mapping[str, object] | None = None) -> None:
         """Display what ran: the date, the versions, the machine, the servers, `facts` and the main parameters."""
         key = (cluster.provider, cluster.name)
         if key not in self._setup_by_cluster:  # a rerun after a failover must still show the servers at the start
             self._setup_by_cluster[key] = lab_report.describe_setup(cluster)
         parameters = {**(facts or {}), **self._labelled_parameters}
+        if parameters.pop(memory_limit.LABEL, None):
+            parameters |= memory_limit.describe_limit(cluster)
         kernel_page.mark_conditions_shown()
         display_outputs([lab_report.build_conditions(cluster, parameters, self._setup_by_cluster[key])])
 

@@ -18,6 +18,7 @@ from labkit._internal.names import PRIMARY_ONLY, REPLICAS, Policy
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import OfferedProviderName
+from labkit.course import memory_limit
 from labkit.course.own_stack.capacity import MAX_AUTO_USERS
 from labkit.course.own_stack.example_stack import DEFAULT_URL
 from labkit.course.own_stack.lab_project import find_mode_and_consent_problems
@@ -50,6 +51,8 @@ class LabParameters(Parameters):
     """The parameters that a load records unchanged, by the variable that the load's cell assigns."""
     variables_changed_by_load: ClassVar[tuple[str, ...]] = ()
     """The variables with servers whose state after the lab's load is a result of that run."""
+    added_parameters: ClassVar[tuple[str, ...]] = ()
+    """The parameters that older saved copies of the lab lack. In such a copy, the name only tags a job."""
     can_resume: ClassVar[bool] = False
     """Whether the lab goes on from stored runs, perhaps days later."""
 
@@ -58,8 +61,8 @@ class LabParameters(Parameters):
     @classmethod
     def check_variables(cls, namespace: MutableMapping[str, Any]) -> Self:
         """Validate a lab's variables, and replace those that are None or of the wrong type. Raises BadInput."""
-        known = [row["name"] for row in cls.table()]
-        problems = notebook_parameters.check_parameter_names(namespace, [*known, *cls.unchecked])
+        known = cls._list_names(namespace)
+        problems = notebook_parameters.check_parameter_names(namespace, [*known, *cls.unchecked], cls.added_parameters)
         values = cls._select_used_values({name: namespace[name] for name in known if name in namespace})
         try:
             parameters = cls.build(values)
@@ -77,18 +80,25 @@ class LabParameters(Parameters):
     @classmethod
     def label_variables(cls, namespace: Mapping[str, Any]) -> dict[str, Any]:
         """Return the values of the parameters that shape the result, by their labels in the report."""
-        used = cls._select_used_values({name: namespace[name] for name in cls.model_fields if name in namespace})
+        names = cls._list_names(namespace)
+        used = cls._select_used_values({name: namespace[name] for name in names if name in namespace})
         return {label: used[name] for name, label in cls.report_labels.items() if name in used}
 
     @classmethod
     def select_conditions(cls, namespace: Mapping[str, Any]) -> dict[str, Any]:
         """Return the parameters that shape the result, by name, without those that leave the value to labkit."""
-        names = cls.model_fields.keys() & {*cls.report_labels, *cls.setup_parameters}
+        names = set(cls._list_names(namespace)) & {*cls.report_labels, *cls.setup_parameters}
         # A student's cell may have given such a name to anything, such as a DataFrame of users.
         values = {name: namespace[name] for name in names if isinstance(namespace.get(name), str | int | float)}
         automatic = {name for name in cls.accepts_auto if values.get(name) == AUTO}
         used = cls._select_used_values(values)
         return {name: value for name, value in used.items() if name in values and name not in automatic}
+
+    @classmethod
+    def _list_names(cls, namespace: Mapping[str, Any]) -> list[str]:
+        """List the parameters of this copy of the lab."""
+        absent = [name for name in cls.added_parameters if not notebook_parameters.is_declared_by_lab(namespace, name)]
+        return [row["name"] for row in cls.table() if row["name"] not in absent]
 
     @classmethod
     def _select_used_values(cls, values: dict[str, Any]) -> dict[str, Any]:
@@ -109,7 +119,10 @@ class ReadReplicasLab(LabParameters):
         "duration_s": "measured seconds per query and arm (primary only, or replicas)",
         "quota_cpus": "CPU quota per server in the last test, cores",
         "turns_s": "measured seconds per arm with that quota",
+        "node_memory": memory_limit.LABEL,
     }
+    setup_parameters = ("provider", "users", "node_memory")
+    added_parameters = ("node_memory",)
     load_options: ClassVar = {
         "runs": ("users", "vus", "connections", "policy", "duration_s"),
         "limited": ("users", "vus", "policy"),
@@ -125,6 +138,7 @@ class ReadReplicasLab(LabParameters):
     duration_s: float = _load_option("duration_s", 8)
     turns_s: float = _load_option("duration_s", 3)
     quota_cpus: float = param(0.25, "CPU quota of each node", low=0)
+    node_memory: str = param("", "memory limit of each container")
 
     @classmethod
     def _select_used_values(cls, values: dict[str, Any]) -> dict[str, Any]:
@@ -138,8 +152,8 @@ class ReadReplicasLab(LabParameters):
             load = LoadTestOptions.build({name: namespace.get(name) for name in ("vus", "connections", "processes")})
             generators = load.limit_automatic_generators(load.connections // _LAB_1_REPLICAS).processes
             namespace = {**namespace, "processes": generators}
-        # Only `quota_cpus` can be 0, and then its test is skipped.
-        return {label: value for label, value in super().label_variables(namespace).items() if value != 0}
+        # Only `quota_cpus` can be 0, and then its test is skipped. Only `node_memory` can be empty.
+        return {label: value for label, value in super().label_variables(namespace).items() if value not in (0, "")}
 
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts()
@@ -148,6 +162,9 @@ class ReadReplicasLab(LabParameters):
             ReadScaling.build(load | {"arms": f"{PRIMARY_ONLY},{REPLICAS}"})
         except BadInput as error:
             problems += error.problems if self.provider != "attach" else []  # their limit is not known yet
+        if self.node_memory:
+            problem = memory_limit.find_problem(self.node_memory, self.provider, self.users, self.connections)
+            problems += [problem] if problem else []
         if not self.quota_cpus:
             return problems
         problems += provider_metadata.describe_missing_capabilities(self.provider, {CpuLimitable: "quota_cpus"})

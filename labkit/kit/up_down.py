@@ -17,7 +17,7 @@ from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.state import ClusterState
 from labkit.clusters.providers.interface import ClusterSpec
-from labkit.clusters.providers.provider_metadata import COMPOSE, EMBEDDED, ProviderName
+from labkit.clusters.providers.provider_metadata import COMPOSE, DOCKER, EMBEDDED, ProviderName
 from labkit.clusters.reservation import (
     cancel_teardown,
     mark_as_user_owned,
@@ -48,6 +48,7 @@ def up(
     stores: int | None = None,
     makes_tables: bool = True,
     seeds: bool | None = None,
+    node_memory: str = "",
 ) -> Cluster:
     """Start a cluster of one primary `pg1` and its replicas `pg2` …, or return it if it is already running.
 
@@ -66,6 +67,9 @@ def up(
     keep the cluster's manager. They also keep `preset`, `timings`, `stores` and `settings` unless given again, except
     that a new `preset` resets `timings`.
 
+    In Docker, `node_memory`, such as "1g", limits each server's memory, and must leave room beside shared_buffers. It
+    overrides $LABKIT_NODE_MEMORY. A later call with another limit, or none, recreates the containers with their data.
+
     On attached servers, `makes_tables` checks the privilege to create labkit's tables, and `seeds` checks the privilege
     to fill the users table. By default, a database with its own `users` table is accepted, and only `labkit.seed`
     refuses it.
@@ -74,6 +78,7 @@ def up(
     machine cannot run servers or lacks the manager.
     """
     cluster_provider, manager_record = providers.get_provider(provider), None
+    node_memory = _check_node_memory(node_memory, provider)
     if cluster_provider.declaration.owns_servers:
         startup_checks.check_spec(ClusterSpec(name, replicas, base_port, settings))
         private_folders.create_private_folder(cluster_provider.declaration.root())
@@ -89,7 +94,9 @@ def up(
             if value is not None
         ]:
             raise BadInput(problems, remedy=make_text_remedy("specify one with `manager`"))
-        cluster = cluster_provider.up(ClusterSpec(name, replicas, base_port, settings, makes_tables, seeds))
+        cluster = cluster_provider.up(
+            ClusterSpec(name, replicas, base_port, settings, makes_tables, seeds, node_memory)
+        )
         mark_as_user_owned(cluster.provider, name)
         if cluster_provider.declaration.owns_servers:
             app_privileges.upgrade_older_cluster(cluster)
@@ -140,6 +147,13 @@ def up(
         return managers.get_manager(manager_record.manager if manager_record else str(manager)).up(
             replace(spec, replicas=unwrap_numpy(replicas))
         )
+
+
+def _check_node_memory(node_memory: object, provider: str) -> str:
+    """Return a memory limit as text. Raises BadInput if the provider cannot limit memory."""
+    if node_memory and provider != DOCKER.name:
+        raise BadInput(f"node_memory: only the provider {DOCKER.name} can limit memory, not {provider}")
+    return str(node_memory or "")
 
 
 def relocate_if_moved(name: str, provider: str) -> None:

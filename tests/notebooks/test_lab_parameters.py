@@ -124,3 +124,35 @@ def test_students_cell_with_a_heading_like_papermills_is_not_taken_for_it(capsys
     exec("\n".join(cells), variables)
     LAB_PARAMETERS[2].check_variables(variables)
     assert capsys.readouterr().err == ""
+
+
+def test_memory_limit_that_the_error_suggests_is_accepted():
+    sizes = {"provider": "docker", "connections": 100}
+    with pytest.raises(labkit.BadInput, match="at least 290m"):
+        check(1, sizes | {"node_memory": "160m"})
+    assert LAB_PARAMETERS[1].select_conditions(check(1, sizes | {"node_memory": "290m"}))["node_memory"] == "290m"
+
+
+@pytest.mark.parametrize(
+    ("provider", "limit"), [("embedded", "1g"), *(("docker", limit) for limit in ("64m", 160, "lots", "inf", "-1g"))]
+)
+def test_memory_limit_that_cannot_work_is_refused(provider, limit):
+    with pytest.raises(labkit.BadInput) as error:
+        check(1, {"provider": provider, "node_memory": limit})
+    assert [problem.partition(":")[0] for problem in error.value.problems] == ["node_memory"]
+
+
+def test_tags_that_resemble_node_memory_only_warn(capsys):
+    tags = dict.fromkeys(("memory", "node_mem", "node_memory_gb", "NODE_MEMORY"), 8)
+    assert "" not in LAB_PARAMETERS[1].label_variables(check(1, tags)).values()
+    assert [line.split("`")[1] for line in capsys.readouterr().err.splitlines()] == list(tags)
+
+
+def test_node_memory_is_a_tag_in_a_saved_copy_without_it(capsys):
+    lines = [line for line in read_parameter_cell(1).splitlines() if not line.startswith("node_memory")]
+    cells = ["\n".join(lines), "# Parameters\nnode_memory = 'x'\ncluster_name = 'mine'"]
+    variables, lab = {"In": cells}, LAB_PARAMETERS[1]
+    exec("\n".join(cells), variables)
+    lab.check_variables(variables)
+    assert capsys.readouterr().err.split("`")[1] == "node_memory"
+    assert "x" not in [*lab.label_variables(variables).values(), *lab.select_conditions(variables).values()]

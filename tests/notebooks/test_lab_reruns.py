@@ -26,6 +26,8 @@ LAB_1 = [
     ("all cells", lambda lab: lab.run_range(), []),
     ("unchanged parameters and a chart", lambda lab: lab.run(PARAMETERS, CHART), []),
     ("a parameter without effect", lambda lab: lab.edit("users = 1000", 'fail_if = "never"\nusers = 1000'), []),
+    ("a memory limit", lambda lab: lab.set(node_memory="1g"), [PARAMETERS, START, LOADS, WAITS, QUOTA]),
+    ("the limit set back", lambda lab: lab.set(node_memory=""), []),
     ("other users, not yet measured", lambda lab: lab.set(vus=5), [PARAMETERS, START, LOADS, QUOTA]),
     ("the loads with those users", lambda lab: lab.run(LOADS), [PARAMETERS, START, LOADS, QUOTA]),
     ("the parameter set back", lambda lab: lab.set(vus=2), [PARAMETERS, START, LOADS, QUOTA]),

@@ -58,7 +58,7 @@ class _Page:
         sentences = []
         for name, cells_by_value in self._cells_by_condition.items():
             if len(cells_by_value) > 1:
-                clauses = [f"{value} in {_name_cells(cells)}" for value, cells in cells_by_value.items()]
+                clauses = [f"{value or 'empty'} in {_name_cells(cells)}" for value, cells in cells_by_value.items()]
                 sentences.append(f"The parameter {name} was {', but '.join(clauses)}.")
         return sentences
 

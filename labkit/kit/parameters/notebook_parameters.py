@@ -91,16 +91,25 @@ def _is_papermill_cell(source: str) -> bool:
     return source.partition("\n")[0] == _PAPERMILL_HEADER
 
 
-def check_parameter_names(namespace: Mapping[str, Any], known: Sequence[str]) -> list[str]:
+def is_declared_by_lab(namespace: Mapping[str, Any], name: str) -> bool:
+    """Return whether a lab's own parameter cell has set `name`. Outside a notebook, every variable counts."""
+    if "In" not in namespace:
+        return name in namespace
+    cells = (code for code in namespace["In"] if isinstance(code, str) and not _is_papermill_cell(code))
+    return any(name in code and _parse_cell_assignments(code).keys() >= {name, "cluster_name"} for code in cells)
+
+
+def check_parameter_names(namespace: Mapping[str, Any], known: Sequence[str], added: Sequence[str] = ()) -> list[str]:
     """Return a problem for each misspelt parameter of a lab, and warn about other names that the lab does not use.
 
     People pass further names to tag their jobs. Students add parameters of their own to the parameter cell, so a
-    name in that cell is an error only if it has replaced the parameter that it resembles.
+    name in that cell is an error only if it has replaced the parameter that it resembles. A name that resembles
+    a parameter `added` by a later release is no error, because jobs may already use it as a tag.
     """
     source, injected, _ = _find_parameter_cells(namespace, known)
     cell, problems = _parse_cell_assignments(source), []
     for name in (name for name in {**cell, **injected} if name not in known):
-        candidates = known if name in cell else [*known, *cell]
+        candidates = set(known if name in cell else [*known, *cell]).difference(added)
         near = [candidate for candidate in candidates if _is_near_miss(name.lower(), candidate)]
         matches = difflib.get_close_matches(name.lower(), near, n=1, cutoff=0)
         if matches and (name not in cell or matches[0] not in {*cell, "fail_if"}):

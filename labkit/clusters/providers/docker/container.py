@@ -41,7 +41,7 @@ def format_network_name(cluster: str) -> str:
 class ContainerControl:
     """The operations that apply to any container: start, pause, limit and measure it, and read its log."""
 
-    _out_of_memory_hint = "raise LABKIT_NODE_MEMORY and bring the cluster up again"
+    _out_of_memory_hint = "raise node_memory or LABKIT_NODE_MEMORY, and bring the cluster up again"
 
     def __init__(self, source: Engine, cluster: str, name: str) -> None:
         self._engine, self.cluster, self.name = source, cluster, name

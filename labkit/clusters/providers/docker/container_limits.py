@@ -28,23 +28,26 @@ class EngineCapacity:
     limits_memory: bool = True
 
 
-def check_container_limits(environment: Mapping[str, str], capacity: EngineCapacity) -> None:
+def check_container_limits(environment: Mapping[str, str], capacity: EngineCapacity, node_memory: str = "") -> None:
     """Raise BadInput, with all problems, if the requested limits are invalid or Docker cannot enforce them."""
+    memory_name = "node_memory" if node_memory else MEMORY_VARIABLE
     results = [
         _find_cpu_limit_problem(environment.get(CPUS_VARIABLE, ""), capacity),
-        _find_memory_limit_problem(environment.get(MEMORY_VARIABLE, ""), capacity),
+        find_memory_limit_problem(node_memory or environment.get(MEMORY_VARIABLE, ""), capacity, memory_name),
     ]
     if problems := [problem for problem in results if problem]:
         raise BadInput(problems, subject="limits")
 
 
-def list_ignored_limits(environment: Mapping[str, str], host_config: Mapping[str, Any]) -> list[str]:
+def list_ignored_limits(
+    environment: Mapping[str, str], host_config: Mapping[str, Any], node_memory: str = ""
+) -> list[str]:
     """Return the variables that request a limit, although the container with this HostConfig has none."""
     ignored = []
     if float(environment.get(CPUS_VARIABLE) or 0) and not parse_cpu_limit(host_config):
         ignored.append(CPUS_VARIABLE)
-    if parse_memory(environment.get(MEMORY_VARIABLE) or "0") and not host_config.get("Memory"):
-        ignored.append(MEMORY_VARIABLE)
+    if parse_memory(node_memory or environment.get(MEMORY_VARIABLE) or "0") and not host_config.get("Memory"):
+        ignored.append("node_memory" if node_memory else MEMORY_VARIABLE)
     return ignored
 
 
@@ -86,16 +89,17 @@ def _find_cpu_limit_problem(text: str, capacity: EngineCapacity) -> str | None:
     )
 
 
-def _find_memory_limit_problem(text: str, capacity: EngineCapacity) -> str | None:
+def find_memory_limit_problem(text: str, capacity: EngineCapacity, name: str) -> str | None:
+    """Explain why the engine cannot apply the memory limit in the variable or parameter `name`; None if it can."""
     if not text:
         return None
     try:
         wanted = parse_memory(text)
     except (ValueError, OverflowError):
-        return f"{MEMORY_VARIABLE}: {text!r} is not an amount of memory, such as 512m or 1g"
+        return f"{name}: {text!r} is not an amount of memory, such as 512m or 1g"
     if wanted == 0:
         return None
     if not MIN_MEMORY_BYTES <= wanted <= capacity.memory_bytes:
         allowed = f"between {MIN_MEMORY_BYTES // MIB}m and {capacity.memory_bytes // MIB}m"
-        return f"{MEMORY_VARIABLE}: {text} is out of range, a node can have {allowed}"
-    return None if capacity.limits_memory else f"{MEMORY_VARIABLE}: the engine's kernel cannot limit memory; unset it"
+        return f"{name}: {text} is out of range, a node can have {allowed}"
+    return None if capacity.limits_memory else f"{name}: the engine's kernel cannot limit memory; unset it"

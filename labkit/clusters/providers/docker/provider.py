@@ -57,7 +57,7 @@ class DockerProvider:
         startup_checks.check_spec(spec)
         engine = Engine()
         compose = compose_cli.find_compose_command()
-        container_limits.check_container_limits(os.environ, engine.read_capacity())
+        container_limits.check_container_limits(os.environ, engine.read_capacity(), spec.node_memory)
         with startup_checks.guard_startup(DOCKER.root(), spec.name, self.lock_deadline_s):
             existing = engine.containers(spec.name)
             is_new = not existing and not engine.list_volumes(spec.name)
@@ -69,6 +69,8 @@ class DockerProvider:
                 engine.check_server_image(image)
             environment = self._build_compose_environment(spec.name, ports)
             environment[health_interval.VARIABLE] = health_interval.choose_interval(existing.values())
+            if spec.node_memory:
+                environment[container_limits.MEMORY_VARIABLE] = str(container_limits.parse_memory(spec.node_memory))
             _ensure_passwords(spec.name, is_new)
             try:
                 _create_containers(engine, spec, compose, environment)
@@ -227,7 +229,7 @@ def _create_containers(
     compose_cli.run_compose([*command, "up", "--no-start", "--quiet-pull", *spec.node_names], environment)
     for node in spec.node_names:
         host_config = engine.container(spec.name, node).attrs["HostConfig"]
-        if ignored := " and ".join(container_limits.list_ignored_limits(os.environ, host_config)):
+        if ignored := " and ".join(container_limits.list_ignored_limits(os.environ, host_config, spec.node_memory)):
             reason = f"the engine created the container without the limit in {ignored}"
             raise ClusterError(reason, node=node, remedy=make_text_remedy(f"unset {ignored}"))
 
