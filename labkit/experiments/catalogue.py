@@ -17,6 +17,7 @@ from labkit.analysis.formatting import SentenceList
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.report import run_summary as summaries
 from labkit.analysis.summaries import html, plain_text
+from labkit.analysis.summaries.caveats import prepend_observed_facts
 from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
 from labkit.experiments import notebook_results
 from labkit.experiments.experiment_declaration import RUN_KINDS, Experiment, NonExperimentRunKind
@@ -79,7 +80,8 @@ def build_answer(run: Run) -> Answer:
     if no_results := completeness.make_no_results_error(run):
         raise no_results
     kind = get_run_kind(run)
-    return summaries.add_run_warnings(run, kind.findings, _build_with_cache(run, kind.summary_module.summarize_run))
+    answer = _build_with_cache(run, kind.summary_module.summarize_run)
+    return prepend_observed_facts(run, summaries.add_run_warnings(run, kind.findings, answer))
 
 
 def build_answer_chart(run: Run) -> Chart | None:

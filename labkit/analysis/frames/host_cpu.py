@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import pandas as pd
 
-from labkit._internal.number_formatting import format_cores, format_measurement, format_quantity
+from labkit._internal.number_formatting import format_cores, format_measurement, format_percent, format_quantity
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.results.checkers import host_cpu as checker
 from labkit.results.checkers.host_cpu import (
@@ -20,7 +20,7 @@ from labkit.results.checkers.host_cpu import (
     CpuCounters,
     compute_average_usage,
 )
-from labkit.results.schema import IMPORTED, Block, HostCpu, LoadBlock
+from labkit.results.schema import IMPORTED, SEPARATE_TURNS, Block, HostCpu, LoadBlock
 from labkit.results.store import Run
 
 MIN_STEADY_SPEED = 0.8
@@ -115,6 +115,25 @@ def summarize_cpu_interference(run: Run) -> tuple[int, int, HostCpu] | None:
     numbers, blocks = disturbed_blocks(run), _measured_blocks_with_usage(run)
     disturbed = [(usage, block.measured_s) for block, usage in blocks if usage and block.block in numbers]
     return (len(disturbed), len(blocks), compute_average_usage(disturbed)) if disturbed else None
+
+
+def describe_external_cpu(usage: HostCpu) -> str:
+    """Return a phrase such as "Other programs used 30 % of the CPU"."""
+    culprit = "Other virtual machines" if (usage.stolen or 0) > (usage.others or 0) else "Other programs"
+    return f"{culprit} used {format_percent(usage.external_cores / usage.cores)} of the CPU"
+
+
+def describe_disturbed_turns(run: Run, blocks: Sequence[Block]) -> str:
+    """Return a warning, without a full stop, if other programs disturbed separate turns among `blocks`; else ""."""
+    turns = [block for block in blocks if isinstance(block, LoadBlock) and block.phase == SEPARATE_TURNS]
+    disturbed = [turn for turn in turns if turn.disturbed]
+    if not (usages := [(turn.host_cpu, turn.measured_s) for turn in disturbed if turn.host_cpu]):
+        return ""
+    when = f"in {len(disturbed)} of {format_quantity(len(turns), 'turn')}"
+    limited = {result.workload for result in run.record.interleaved if result.node_cpus}
+    if {turn.workload for turn in turns} <= limited:
+        when += " under the CPU quota"
+    return f"{describe_external_cpu(compute_average_usage(usages))} {when}: that comparison may be off"
 
 
 def disturbed_blocks(run: Run) -> frozenset[int]:

@@ -20,9 +20,11 @@ from labkit._internal.number_formatting import (
     join_with_and,
 )
 from labkit.analysis.frames import node_outages, request_stats, wait_events
+from labkit.analysis.frames.host_cpu import describe_disturbed_turns
 from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, LoadUsage, list_load_usages, list_titled_usages
 from labkit.analysis.frames.measured_blocks import has_only_samples, list_bottleneck_test_blocks
+from labkit.analysis.frames.observed_facts import list_facts, list_run_facts
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
 from labkit.results.checkers import offered_load
@@ -98,15 +100,24 @@ def saturation(runs: RunsByTitle) -> pd.DataFrame:
       gives the rule for each.
     - node: the node or container that was saturated, or "". For "machine" it is the largest consumer, which can also be
       "generator", "service", "docker-proxy", "lab" (labkit itself) or "others" (other programs).
-    - text: one sentence with the figure that shows the limit.
+    - text: one sentence with the figure that shows the limit. Observed facts, such as a container's exit or the
+      servers' most frequent error, precede it. If they explain failed requests, they replace it.
 
     Raises BadInput if a run has no load.
     """
     rows = [
-        (load.workload, name, (found := find_saturation(load)).kind, found.node, found.text)
+        (load.workload, name, (found := find_saturation(load)).kind, found.node, _describe_with_facts(load, found))
         for name, load in list_titled_usages(runs)
     ]
     return pd.DataFrame(rows, columns=["workload", "arm", "kind", "node", "text"])
+
+
+def _describe_with_facts(load: LoadUsage, limit: Saturation) -> str:
+    """Put a load's facts before its limit. `Saturation.text` omits them, because a page has them as warnings."""
+    facts = list_facts(load.run, load.blocks)
+    phrases = [*(fact.phrase for fact in facts), describe_disturbed_turns(load.run, load.blocks)]
+    sentences = [f"{phrase}." for phrase in phrases if phrase]
+    return " ".join(sentences if any(fact.explains_failures for fact in facts) else [*sentences, limit.text])
 
 
 def find_saturations(run: Run, arm: str) -> dict[str, Saturation]:
@@ -117,7 +128,9 @@ def find_saturations(run: Run, arm: str) -> dict[str, Saturation]:
 
 def describe_saturated_container(run: Run) -> str:
     """Return the sentence of `saturation` if a container, such as the backend, limited a load and no node did."""
-    limits = map(find_saturation, list_load_usages(run)) if run.record.containers else ()
+    if not run.record.containers or list_run_facts(run):  # In a summary, this sentence would precede the facts.
+        return ""
+    limits = map(find_saturation, list_load_usages(run))
     return next((limit.text for limit in limits if limit.node in run.record.containers), "")
 
 
@@ -132,6 +145,8 @@ def find_saturation(load: LoadUsage) -> Saturation:
         return _unknown(f"the trials of {load.run.experiment} are not a steady load")
     if down := node_outages.describe_down_nodes(load.run, [node for block in load.blocks for node in block.nodes]):
         return _unknown(down)
+    if any(fact.explains_failures for fact in list_facts(load.run, load.blocks)):
+        return _unknown("too many requests failed")
     found = next(filter(None, (rule(load) for rule in _RULES)), None) or _unknown(_explain_unknown(load))
     # Failed requests cost the servers nothing and keep the generator busy. A saturated backend often causes them.
     is_cause_of_errors = found.kind == "quota" or found.node in load.run.record.containers

@@ -10,19 +10,19 @@ from labkit._internal.number_formatting import (
     finite_or_none,
     format_duration,
     format_number,
-    format_percent,
     format_quantity,
     format_relative_change,
 )
 from labkit.analysis import frames
 from labkit.analysis.formatting import format_arm_with_article
 from labkit.analysis.frames import block_stats, disk_write_counter
-from labkit.analysis.frames.host_cpu import summarize_cpu_interference
+from labkit.analysis.frames.host_cpu import describe_disturbed_turns, describe_external_cpu, summarize_cpu_interference
 from labkit.analysis.frames.measured_blocks import (
     group_blocks_by_workload_and_arm,
     list_result_blocks,
     read_measured_blocks,
 )
+from labkit.analysis.frames.observed_facts import list_run_facts
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.saturation_rules import has_busy_generator
 from labkit.analysis.frames.utilisation_and_validity import describe_most_common_error
@@ -33,7 +33,7 @@ from labkit.analysis.summaries.line_wrapping import truncate
 from labkit.results.checkers import server_settings
 from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
 from labkit.results.schema import LoadBlock
-from labkit.results.schema.answer import NO_FSYNC_TAG, PAUSED_REPLAY_TAG, Caveat
+from labkit.results.schema.answer import NO_FSYNC_TAG, PAUSED_REPLAY_TAG, Answer, Caveat
 from labkit.results.store import Run
 
 _MAX_PHRASE_CHARS = 140  # length limit for a warning that quotes a server's error message
@@ -47,19 +47,28 @@ programs do.
 """
 
 
+def prepend_observed_facts(run: Run, answer: Answer) -> Answer:
+    """Return a run's summary with its observed facts, such as a container's exit, as the first warnings."""
+    facts = [Caveat(phrase=fact.phrase, tag=fact.tag) for fact in list_run_facts(run)]
+    return answer.model_copy(update={"doubts": (*facts, *answer.doubts)})
+
+
 def add_cpu_warnings(run: Run, warnings: Sequence[Caveat]) -> list[Caveat]:
     """Return `warnings`, extended with warnings about a CPU quota and about other programs that used the CPU.
 
     The warning about other programs comes first if they affected at least half of the measurements, unless the run
-    was manual or its log has a warning, such as failed k6 checks.
+    was manual or its log has a warning, such as failed k6 checks. It also comes first if they disturbed separate turns.
     """
     warnings = [*warnings, *_warn_about_cpu_quota(run)]
+    in_turns = describe_disturbed_turns(run, run.blocks)
     if (interference := summarize_cpu_interference(run)) is None:
-        return warnings
+        return [Caveat(phrase=in_turns, tag=SHARED_CPU_TAG), *warnings] if in_turns else warnings
     blocks, total, mean = interference
-    culprit = "Other virtual machines" if (mean.stolen or 0) > (mean.others or 0) else "Other programs"
     when = "" if blocks == total else f" in {blocks} of {total} measurements"
-    usage = f"{culprit} used {format_percent(mean.external_cores / mean.cores)} of the CPU{when}"
+    usage = f"{describe_external_cpu(mean)}{when}"
+    if in_turns:
+        phrase = f"{usage}: times and rates may be off in each comparison"
+        return [Caveat(phrase=phrase, tag=SHARED_CPU_TAG), *warnings]
     cpu_warning = Caveat(phrase=f"{usage}: times and rates may be off", tag=SHARED_CPU_TAG)
     comes_first = 2 * blocks >= total and all(
         warning.tag not in (MANUAL_RUN_TAG, LOG_WARNING_TAG) for warning in warnings

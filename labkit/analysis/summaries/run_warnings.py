@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from labkit._internal.number_formatting import format_min_to_max, format_percent, format_quantity
 from labkit.analysis.formatting import describe_validity_problems
-from labkit.analysis.frames.host_cpu import summarize_cpu_interference
+from labkit.analysis.frames.host_cpu import describe_disturbed_turns, summarize_cpu_interference
 from labkit.analysis.summaries.caveats import SHARED_CPU_TAG
 from labkit.results.store import Run
 
@@ -44,7 +44,7 @@ def _list_warnings(run: Run, all_runs: Sequence[Run]) -> list[tuple[str, str]]:
     answer = run.answer
     warnings = [_with_key(text) for text in describe_validity_problems(answer.problems)]
     for warning in answer.doubts:
-        if warning.tag == SHARED_CPU_TAG:
+        if warning.tag == SHARED_CPU_TAG and not describe_disturbed_turns(run, run.blocks):
             warnings.append((warning.tag, _describe_shared_cpu(all_runs)))
         else:
             warnings.append(_with_key(f"{warning.phrase}."))

@@ -15,6 +15,7 @@ from labkit._internal.number_formatting import (
 from labkit._internal.progress import is_interactive_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis import frames
+from labkit.analysis.frames.observed_facts import list_run_facts
 from labkit.course.own_stack import capacity
 from labkit.course.own_stack.read_comparison import get_load_facts
 from labkit.errors import BadInput, Declined
@@ -85,14 +86,25 @@ def predict_overload(requests: Sequence[ApiRequest], vus: int, duration_s: float
 
 
 def find_overload(runs: Mapping[str, Run]) -> Overload | None:
-    """Return an Overload if over 1 % of a named read load failed."""
+    """Return an Overload if over 1 % of a named read load failed. Its reason ends with the observed facts."""
     shares = {name: _compute_failed_share(run) for name, run in runs.items()}
     failed = {name: share for name, share in shares.items() if share > MAX_ERROR_SHARE}
     if not failed:
         return None
     listed = join_with_and([f"{format_percent(share)} of “{name}”" for name, share in failed.items()])
     users = min(capacity.suggest_fewer_users(runs[name]) for name in failed)
-    return Overload(f"too many reads failed for a valid comparison: {listed}", users)
+    facts = _list_first_facts({name: runs[name] for name in failed})
+    return Overload(". ".join([f"too many reads failed for a valid comparison: {listed}", *facts]), users)
+
+
+def _list_first_facts(runs: Mapping[str, Run]) -> list[str]:
+    """List each kind of observed fact from the first named load that has it."""
+    phrases, seen_tags = list[str](), set[str]()
+    for name, run in runs.items():
+        facts = [fact for fact in list_run_facts(run) if fact.tag not in seen_tags]
+        phrases += [f"{fact.phrase} (“{name}”)" if len(runs) > 1 else fact.phrase for fact in facts]
+        seen_tags.update(fact.tag for fact in facts)
+    return phrases
 
 
 def _compute_failed_share(run: Run) -> float:

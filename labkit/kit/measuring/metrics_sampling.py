@@ -56,13 +56,25 @@ def sample_all_metrics(
     active_nodes = [node for node in cluster.nodes if not node.is_standalone or node.control.running()]
     waits = WaitEventSampler(active_nodes, run, flush_interval_s=FLUSH_INTERVAL_S)
     logs = record_server_logs(run, cluster, extra.mask_log)
-    with logs, _record_setting_changes(run, cluster, sampler), waits, _sample_and_record_host_cpu(run, sampler):
+    exits = _record_container_exits(run, cluster, probes)
+    with logs, exits, _record_setting_changes(run, cluster, sampler), waits, _sample_and_record_host_cpu(run, sampler):
         yield sampler
     run.update(
         replication_after=_read_replication_status(cluster),
         not_measured=waits.add_limitations(sampler.not_measured),
         sampler=sampler.summarize_overhead(),
     )
+
+
+def _record_container_exits(
+    run: Run, cluster: Cluster, probes: Sequence[Probe]
+) -> contextlib.AbstractContextManager[None]:
+    if cluster.provider not in ("docker", "compose"):
+        return contextlib.nullcontext()
+    from labkit.metrics.container_exits import record_container_exits  # imported late: the package docker is optional
+
+    others = {probe.node: probe.control for probe in probes if isinstance(probe, ContainerProbe)}
+    return record_container_exits(run, {**others, **{node.name: node.control for node in cluster.nodes}})
 
 
 def _name_disk_write_source(cluster: Cluster) -> str | None:

@@ -62,6 +62,7 @@ class ConnectionSlot(ABC):
 
     __slots__ = (
         "busy",
+        "closing_responses",
         "connect_started_ns",
         "consume",
         "earlier_rows",
@@ -73,6 +74,7 @@ class ConnectionSlot(ABC):
         "node",
         "parameters",
         "pool",
+        "port_errors",
         "result",
         "script",
         "send",
@@ -115,6 +117,8 @@ class ConnectionSlot(ABC):
         """Response bytes that were read from the socket without libpq and have not been processed yet."""
         self.earlier_rows = 0
         """The rows that the finished statements of the running script have returned."""
+        self.port_errors = self.closing_responses = 0
+        """This connection's part of the counts in `LoadStats`."""
         self.result: Any = None
         self.warning = ""
         """The WARNING that the server sent, if any. Loads that log their writes reset this before each request."""
@@ -374,6 +378,8 @@ def _raise_open_file_limit(connections: int) -> None:
 
 def _describe_connect_failure(pool: NodeConnectionPool) -> str:
     reason = pool.connect_error or f"no answer within {_OPEN_ALL_TIMEOUT_S:g} s"
+    if any(slot.port_errors for slot in pool.slots):
+        reason = f"the load generator's machine ran out of local ports ({reason})"
     name = f"{pool.name} is down" if "Connection refused" in reason and pool.name != "service" else pool.name
     return f"{name}: connection {pool.open_count + 1} of {len(pool.slots)} could not be opened: {reason}"
 

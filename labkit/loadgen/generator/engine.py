@@ -166,6 +166,7 @@ class LoadEngine:
         self._time_out_remaining_requests()
         self._recorder.flush()
         connections = sum(len(pool.slots) for pool in self._pools)
+        port_errors, closing_responses = self._take_connection_counts()
         return LoadStats(
             from_ns=self._start_ns - epoch,
             warm_until_ns=warmup_end_ns - epoch,
@@ -182,7 +183,17 @@ class LoadEngine:
             cut_short=self._cut_short,
             sqlstates=self._sqlstates,
             problems=self._problems,
+            port_errors=port_errors,
+            closing_responses=closing_responses,
         )
+
+    def _take_connection_counts(self) -> tuple[int, int]:
+        """Return the connections' `port_errors` and `closing_responses`, and reset them for the next turn."""
+        slots = [slot for pool in self._pools for slot in pool.slots]
+        counts = sum(slot.port_errors for slot in slots), sum(slot.closing_responses for slot in slots)
+        for slot in slots:
+            slot.port_errors = slot.closing_responses = 0
+        return counts
 
     def close(self) -> None:
         slots, until = [slot for pool in self._pools for slot in pool.slots], time.monotonic() + CANCEL_TIMEOUT_S

@@ -17,7 +17,7 @@ import select
 import socket
 import time
 from collections.abc import Callable, Container
-from errno import EINPROGRESS
+from errno import EADDRNOTAVAIL, EINPROGRESS
 from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -221,7 +221,10 @@ class BaseHttpConnection(ConnectionSlot):
         self._adopt_socket(sock := socket.socket(self._family, socket.SOCK_STREAM))
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        _check_errno(sock.connect_ex(self._address))
+        code = sock.connect_ex(self._address)
+        if code == EADDRNOTAVAIL and self._address[1]:  # macOS also returns this for port 0, a stopped backend's
+            self.port_errors += 1
+        _check_errno(code)
 
     def _adopt_socket(self, sock: socket.socket) -> None:
         self._socket = sock
@@ -440,8 +443,10 @@ class BaseHttpConnection(ConnectionSlot):
             raise ValueError("the server sent more than one response")
         response.body = chunks[0] if len(chunks) == 1 else b"".join(chunks)
         chunks.clear()
+        if not (keeps_alive := parser.should_keep_alive()):
+            self.closing_responses += 1
         # A response that precedes the end of its request, such as 413, also leaves the connection unusable.
-        self._server_closes = not parser.should_keep_alive() or self._unsent != b"" or code in self._closing_statuses
+        self._server_closes = not keeps_alive or self._unsent != b"" or code in self._closing_statuses
         response.status = SUCCEEDED if code < 300 and self._headers is None else FAILED
         self.result = response
 

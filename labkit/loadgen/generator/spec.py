@@ -203,6 +203,8 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
         cut_short=None if None in cut_short else sum(filter(None, cut_short)),
         sqlstates=dict(sum((Counter(shard.sqlstates) for shard in shards), Counter[str]())),
         problems={state: text for shard in reversed(shards) for state, text in shard.problems.items()},
+        port_errors=sum(map(attrgetter("port_errors"), shards)),
+        closing_responses=sum(map(attrgetter("closing_responses"), shards)),
         clock_bound_ns=max(shard.clock_bound_ns for shard in shards),
         reported=last_to_start.reported,  # Only an external generator sets this field, and it has a single shard.
     )

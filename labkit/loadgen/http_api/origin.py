@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import ssl
 from dataclasses import dataclass, field
+from errno import EADDRNOTAVAIL
 from typing import Protocol
 
 from labkit._internal.remedies import make_text_remedy
@@ -86,6 +88,17 @@ class Origin:
             reason, remedy = f"the TLS handshake failed: {error.reason}", "if the server has no TLS, use http://"
         except OSError as error:
             reason, remedy = error.strerror or str(error), "check that the backend runs, and that its port is published"
-            if route:
+            if error.errno == EADDRNOTAVAIL and _has_no_free_port(server.host, server.port):
+                reason = "labkit's machine ran out of local ports"
+                remedy = "wait a minute for closed connections to leave TIME_WAIT, and check the backend's keep-alive"
+            elif route:
                 reason, remedy = f"{reason} (labkit tried {route.description})", route.advice
         raise BadInput(f"{self.url} cannot be reached: {reason}", remedy=make_text_remedy(remedy))
+
+
+def _has_no_free_port(host: str, port: int) -> bool:
+    """Return whether connecting over IPv4 fails with EADDRNOTAVAIL. For ::1, that may only mean that IPv6 is off."""
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET) as probe:
+        probe.setblocking(False)
+        return probe.connect_ex((host, port)) == EADDRNOTAVAIL
+    return False

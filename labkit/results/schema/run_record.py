@@ -224,6 +224,17 @@ class ArmComparison(StoredModel):
         return "; ".join(map(str, self.differs))
 
 
+class ContainerExit(StoredModel):
+    """The exit of a node's or another container during a run, from Docker's events."""
+
+    name: str
+    at_ns: int  # since the run started
+    exit_code: int | None
+    out_of_memory: bool
+    signalled: bool  # whether Docker had sent it a signal, as for `docker stop` or `docker kill`
+    restarted: bool  # whether it started again during the run
+
+
 class AppendOnlyFileDigest(StoredModel):
     """The length and digest of the complete lines of an append-only file, at the time of recording."""
 
@@ -260,6 +271,7 @@ class RunRecord(StoredModel, Generic[B]):
     postgresql: PostgresqlInstallation | None = None
     nodes: list[ServerRoleAndSettings] = []
     containers: list[str] = []  # the sampled containers of a Compose project, other than the nodes
+    container_exits: list[ContainerExit] = []
     setting_changes: list[SettingChange] = []
     load_writes: bool | None = None  # whether the workload of the load blocks writes; None: not recorded
     configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
@@ -314,6 +326,7 @@ class UpdatableRunFields(TypedDict, total=False):
     postgresql: PostgresqlInstallation
     nodes: Sequence[ServerRoleAndSettings]
     containers: Sequence[str]
+    container_exits: Sequence[ContainerExit]
     setting_changes: Sequence[SettingChange]
     load_writes: bool
     configured: Mapping[str, ServerConfiguration]

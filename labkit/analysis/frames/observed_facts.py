@@ -1,0 +1,214 @@
+"""The observed facts that precede an inferred limit: a container's exit, a server's error, and exhausted ports."""
+
+from __future__ import annotations
+
+import bisect
+import re
+import textwrap
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from labkit._internal.number_formatting import format_quantity, join_with_and
+from labkit.analysis.frames import request_stats, run_time_axis
+from labkit.analysis.frames.operation_effects import RECONNECT_NS, list_operation_effects
+from labkit.analysis.frames.per_run_cache import cache_per_run
+from labkit.analysis.frames.row_helpers import group_by, iter_rows
+from labkit.analysis.frames.utilisation_and_validity import find_error_rate_problems
+from labkit.errors import RunUnreadable
+from labkit.results import json_files, layout
+from labkit.results.checkers.offered_load import has_too_many_errors
+from labkit.results.schema import CANNOT_CONNECT, SQLSTATE_DROPPED, TIMEOUT_SQLSTATES, LoadBlock, RouteBlock
+from labkit.results.schema.answer import CONTAINER_EXIT_TAG, NO_PORTS_TAG, SERVER_ERROR_TAG
+from labkit.results.schema.events import UserOperation
+from labkit.results.schema.run_record import ContainerExit
+from labkit.results.store import Run
+
+_MAX_MESSAGE_CHARS = 120
+_NEARLY_ALL = 0.9
+_MANY_ERRORS = 1000  # A truncated log has only a few thousand entries, however many requests failed.
+# The values in: `for type uuid: "abc"`, `value "1e99" is out of range`, `no user 'Ann'`, `user 17`, and a UUID.
+_VALUE = re.compile(r"""(?<=: )".*|(?<=value )"[^"]*"|(?<!\w)'[^']*'|\b\w{8}(?:-\w{4}){3}-\w{12}\b|\b\d+\b""")
+_POSITION = re.compile(r" at character \d+$")
+_NO_CONNECTION_SLOT = re.compile("too many clients|connection slots are reserved")
+_CANCELLATION = re.compile("due to user request|connection to client lost|canceling autovacuum task")
+"""Errors that fail no request. The first two follow when a client has given up."""
+
+
+class ObservedFact(NamedTuple):
+    """A sentence without its full stop, the tag of its warning, and whether the fact accounts for a failed load."""
+
+    phrase: str
+    tag: str
+    explains_failures: bool
+
+
+class _LoggedError(NamedTuple):
+    t_ns: int
+    node: str
+    message: str
+
+
+def list_run_facts(run: Run) -> list[ObservedFact]:
+    """List the facts of all loads of a run."""
+    return list_facts(run, [block for block in _list_load_blocks(run) if not block.replaced])
+
+
+def list_facts(run: Run, blocks: Sequence[LoadBlock]) -> list[ObservedFact]:
+    """List the facts of some blocks. This reads no file if no request failed and no container exited."""
+    failed = _select_failed_blocks(run, blocks)
+    ports = list(_describe_exhausted_ports(blocks, failed))
+    if any(isinstance(block, RouteBlock) and block.trouble for block in run.blocks):
+        return ports  # The experiment `routing` injects faults without recording them as operations.
+    return [*_describe_exits(run, blocks, failed), *ports, *_describe_server_error(run, failed)]
+
+
+def _list_load_blocks(run: Run) -> list[LoadBlock]:
+    return sorted((block for block in run.blocks if isinstance(block, LoadBlock)), key=lambda block: block.from_ns)
+
+
+def _select_failed_blocks(run: Run, blocks: Sequence[LoadBlock]) -> list[LoadBlock]:
+    """Return the blocks of the loads with over 1 % errors, unless an operation or a deliberate overload caused them."""
+    blocks = [block for block in blocks if block.holds and not block.intervention]
+    if not any(block.sqlstates for block in blocks):
+        return []
+    invalid, has_operations = find_error_rate_problems(run), bool(list_operation_effects(run))
+    failed = []
+    for key, of_load in group_by(blocks, lambda block: (block.workload, block.arm)).items():
+        if key in invalid or (has_too_many_errors(of_load) and not has_operations):
+            failed += of_load
+    return failed
+
+
+def _count_failures(blocks: Sequence[LoadBlock]) -> Counter[str]:
+    return sum((Counter(block.sqlstates) for block in blocks), Counter[str]())
+
+
+def _count_overload_failures(failures: Counter[str]) -> int:
+    return sum(failures[state] for state in (*TIMEOUT_SQLSTATES, SQLSTATE_DROPPED))
+
+
+def _has_mostly_hard_failures(blocks: Sequence[LoadBlock]) -> bool:
+    """Return whether most failures were refusals or errors. Timeouts suggest a saturated resource instead."""
+    failures = _count_failures(blocks)
+    return 2 * _count_overload_failures(failures) < failures.total()
+
+
+def _make_time_filter(run: Run, blocks: Sequence[LoadBlock]) -> Callable[[int], bool]:
+    """Return a test of whether a time belongs to `blocks`. A block's requests may end until the next block begins."""
+    starts_ns, selected = [block.from_ns for block in _list_load_blocks(run)], {block.from_ns for block in blocks}
+    return lambda t_ns: (begun := bisect.bisect_right(starts_ns, t_ns)) > 0 and starts_ns[begun - 1] in selected
+
+
+# --- containers ---------------------------------------------------------------------------------------------------
+
+
+def _describe_exits(run: Run, blocks: Sequence[LoadBlock], failed: Sequence[LoadBlock]) -> Iterator[ObservedFact]:
+    is_in_load = _make_time_filter(run, blocks)
+    exits = [each for each in run.record.container_exits if is_in_load(each.at_ns) and not _is_planned(run, each)]
+    for (name, cause), alike in group_by(exits, lambda each: (each.name, _describe_cause(each))).items():
+        count = f" {len(alike)} times, first" if len(alike) > 1 else ""
+        phrase = f"The container {name} {cause}{count} {_describe_time(run, alike[0].at_ns)}"
+        if alike[0].restarted:
+            phrase += ", and was restarted"
+        may_serve = request_stats.is_api_load(run) or any(name in block.nodes for block in failed)
+        yield ObservedFact(phrase, CONTAINER_EXIT_TAG, may_serve and _has_mostly_hard_failures(failed))
+
+
+def _is_planned(run: Run, exited: ContainerExit) -> bool:
+    """Return whether an operation ended a container, or a command did after a fault, as to repoint the backend."""
+    if exited.out_of_memory:
+        return False
+    faults = [effect for effect in list_operation_effects(run) if effect.stops_nodes]
+    for fault in (fault for fault in faults if fault.from_ns <= exited.at_ns):
+        if exited.signalled or (exited.name in fault.nodes and exited.at_ns <= fault.to_ns):
+            return True
+    nodes = [node.name for node in run.record.nodes]
+    return any(
+        operation.at_ns <= exited.at_ns <= operation.t_ns + RECONNECT_NS
+        for operation in run.events_of(UserOperation)
+        if exited.name in (operation.targets or nodes)
+    )
+
+
+def _describe_cause(exited: ContainerExit) -> str:
+    if exited.out_of_memory:
+        return "ran out of memory and exited"
+    return "exited" if exited.exit_code is None else f"exited (code {exited.exit_code})"
+
+
+def _describe_time(run: Run, at_ns: int) -> str:
+    """Name a time as the charts show it."""
+    (time,) = iter_rows(run_time_axis.locate_times(run, [at_ns]))
+    when = "during the warm-up" if time.second < 0 else f"at {time.second:.1f} s"
+    return f"{when} of {time.workload} on {time.arm}" if "arm" in run_time_axis.list_time_columns(run) else when
+
+
+# --- local ports --------------------------------------------------------------------------------------------------
+
+
+def _describe_exhausted_ports(blocks: Sequence[LoadBlock], failed: Sequence[LoadBlock]) -> Iterator[ObservedFact]:
+    if not any(block.port_errors for block in blocks):
+        return
+    phrase, failures = "The load generator's machine ran out of local ports", _count_failures(blocks)
+    responses = sum(block.requests for block in blocks) - failures[CANNOT_CONNECT] - _count_overload_failures(failures)
+    if sum(block.closing_responses for block in blocks) > _NEARLY_ALL * responses > 0:
+        phrase += ", and the backend closes each connection after one response: enable HTTP keep-alive in the backend"
+    yield ObservedFact(phrase, NO_PORTS_TAG, bool(failed))
+
+
+# --- the servers' log ---------------------------------------------------------------------------------------------
+
+
+def _describe_server_error(run: Run, failed: Sequence[LoadBlock]) -> Iterator[ObservedFact]:
+    if not failed:
+        return
+    logged, incomplete_nodes = _read_unexpected_errors(run)
+    is_in_load = _make_time_filter(run, failed)
+    by_template = group_by([e for e in logged if is_in_load(e.t_ns)], lambda error: _VALUE.sub("…", error.message))
+    if not by_template:
+        return
+    template, errors = max(by_template.items(), key=lambda item: len(item[1]))
+    message = template if len({error.message for error in errors}) > 1 else errors[0].message
+    nodes = sorted({error.node for error in errors})
+    count, needed = format_quantity(len(errors), "time"), _count_failures(failed).total() / 2
+    if incomplete_nodes.intersection(nodes):
+        count, needed = f"at least {count}", min(needed, _MANY_ERRORS)
+    if any(block.from_ns <= error.t_ns < block.warm_until_ns for block in failed for error in errors):
+        count += " (warm-up included)"  # The summary's count of failed requests excludes it.
+    phrase = f"The servers' most frequent error was “{_shorten_message(message)}”: {count} on {join_with_and(nodes)}"
+    if _NO_CONNECTION_SLOT.search(message):
+        phrase += _describe_max_connections(run, nodes)
+    yield ObservedFact(phrase, SERVER_ERROR_TAG, len(errors) >= needed and _has_mostly_hard_failures(failed))
+
+
+@cache_per_run
+def _read_unexpected_errors(run: Run) -> tuple[list[_LoggedError], set[str]]:
+    """Return the first line of each error that follows no injected fault, and the nodes whose log is incomplete."""
+    try:
+        records = json_files.read_json_lines(run.path / layout.SERVER_LOG)  # Secrets were masked when it was written.
+    except RunUnreadable:  # `Run.log` reports this; the measurements do not depend on the log.
+        records = []
+    faults = [effect for effect in list_operation_effects(run) if effect.stops_nodes]
+    errors = []
+    for record in (record for record in records if record.get("level") in ("ERROR", "FATAL", "PANIC")):
+        message = _POSITION.sub("", record["message"].partition("\n")[0])
+        follows_fault = any(fault.from_ns <= record["t_ns"] <= fault.to_ns + RECONNECT_NS for fault in faults)
+        if not follows_fault and not _CANCELLATION.search(message):
+            errors.append(_LoggedError(record["t_ns"], record["node"], message))
+    return errors, {record["node"] for record in records if "problem" in record}
+
+
+def _shorten_message(message: str) -> str:
+    """Shorten a message, and replace control characters and backticks, which terminals and pages would interpret."""
+    printable = "".join(char if char.isprintable() else " " for char in message.replace("`", "'"))
+    return textwrap.shorten(printable, _MAX_MESSAGE_CHARS, placeholder=" …")
+
+
+def _describe_max_connections(run: Run, nodes: Sequence[str]) -> str:
+    """Return a clause with the nodes' max_connections; empty if that was not recorded, or changed during the run."""
+    settings = {node.name: node.settings.get("max_connections", "") for node in run.record.nodes}
+    values = [settings.get(node, "") for node in nodes]
+    if not all(values) or any(change.name == "max_connections" for change in run.record.setting_changes):
+        return ""
+    return f", where max_connections is {join_with_and(values if len(set(values)) > 1 else values[:1])}"

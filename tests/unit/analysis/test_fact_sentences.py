@@ -1,0 +1,56 @@
+"""Which errors of a stored log become a fact, and the warning about disturbed turns under the CPU quota."""
+
+import pytest
+from fixtures.run_records import a_host_cpu
+from fixtures.synthetic_runs import ARMS
+
+import labkit
+from labkit.analysis.frames.observed_facts import list_run_facts
+from labkit.analysis.summaries.html import render_warnings
+from labkit.results import json_files, layout
+from labkit.results.schema import SEPARATE_TURNS, InterleavedResult
+
+pytestmark = pytest.mark.slow
+QUIET = a_host_cpu(cores=4, servers={"pg1": 1.0}, generator=0.5, lab=0.0, others=0.0, idle=2.5, stolen=0.0)
+
+
+@pytest.fixture
+def run(make_run):
+    return make_run(workloads=("get-user",), arms=ARMS[:1], host_cpu=QUIET, rounds=1, block_s=1.0, rate=200.0, vus=8)
+
+
+def add_errors(run, sqlstates, messages):
+    run.update(blocks=[block.with_changes(sqlstates=sqlstates) for block in run.blocks])
+    entry = {"t_ns": run.blocks[0].to_ns, "node": "pg1", "level": "ERROR"}
+    json_files.append_json_lines(run.path / layout.SERVER_LOG, [entry | {"message": text} for text in messages])
+    return labkit.open_run(run.path)
+
+
+def test_errors_that_differ_in_values_count_as_one_and_are_escaped(run):
+    messages = [f'<b>bad</b>\x1b user {n}: "x{n}" at character {n}\nSTATEMENT:  private' for n in range(30)]
+    messages += ['relation "a" does not exist', 'relation "b" does not exist'] * 20
+    failed = add_errors(run, {"22P02": 50}, [*messages, *["canceling statement due to user request"] * 40])
+    assert "“<b>bad</b> user …: …”: 30 times on pg1" in failed.answer.main_warning
+    assert "<b>" not in render_warnings(failed.answer)[0]
+
+
+@pytest.mark.parametrize(
+    ("sqlstates", "logged", "explains"),
+    [({"LK500": 50}, 50, [True]), ({"LK500": 50}, 1, [False]), ({"57014": 50}, 50, [False]), ({"LK500": 1}, 50, [])],
+)
+def test_error_explains_only_as_many_hard_failures(run, sqlstates, logged, explains):
+    facts = list_run_facts(add_errors(run, sqlstates, ["word " * 500] * logged))
+    assert [fact.explains_failures for fact in facts] == explains
+    assert all(len(fact.phrase) < 200 for fact in facts)
+
+
+@pytest.mark.parametrize("disturbed", [True, False])
+def test_disturbed_turns_under_the_quota_get_one_warning(run, disturbed):
+    cpu = QUIET.with_changes(others=1.0, idle=1.5) if disturbed else QUIET
+    turn = run.blocks[0].with_changes(block=1, workload="limited", phase=SEPARATE_TURNS, batch=0)
+    run.update(interleaved=[InterleavedResult(workload="limited", node_cpus=0.25)])
+    run.update(blocks=[*run.blocks, turn.with_changes(host_cpu=cpu, disturbed=disturbed)])
+    run = labkit.open_run(run.path)
+    notes, limits = labkit.tables.side_by_side(run).attrs["notes"], labkit.frames.saturation(run)["text"]
+    for text in (str(run), " ".join(notes), " ".join(limits)):
+        assert text.count("25 % of the CPU in 1 of 1 turn under the CPU quota") == int(disturbed)
