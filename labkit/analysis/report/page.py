@@ -64,7 +64,7 @@ class ReportFrontMatter:
 def render_page(notebook: Document, front: ReportFrontMatter) -> str:
     """Render a self-contained HTML page. Its Content-Security-Policy allows only our scripts, and no requests."""
     title, all_sections = render_sections(notebook, without=_CONCLUSION_HEADING if front.answer else "")
-    bottleneck, all_sections = _split_off_bottleneck(all_sections) if front.limits else (Markup(), all_sections)
+    bottleneck, all_sections = _split_off_bottleneck(all_sections, front)
     results, expanded = _list_result_sections(all_sections, front), _list_expanded_groups(front, bottleneck)
     method = [section for section in all_sections if section.heading in _METHOD_HEADINGS]
     method.sort(key=lambda section: _METHOD_HEADINGS.index(section.heading))
@@ -73,8 +73,7 @@ def render_page(notebook: Document, front: ReportFrontMatter) -> str:
     if bottleneck:
         anchors[_BOTTLENECK_HEADING] = _BOTTLENECK_ID
     collapsed = [_render_collapsed_section(section, name) for section, name in with_ids]
-    links = [("Replay", "replay")] if front.replay else []
-    links += [(heading, name) for heading, name, _ in expanded]
+    links = _list_expanded_links(front, expanded)
     links += [(section.heading, anchors[section.heading]) for section in results]
     links += [("Method", "method")] if method else []
     navigation = tag("nav", [tag("a", label, href=f"#{name}") for label, name in links])
@@ -95,11 +94,13 @@ def render_page(notebook: Document, front: ReportFrontMatter) -> str:
     return _render_html_document(title, main + tag("footer", front.footer))
 
 
-def _split_off_bottleneck(sections: Sequence[Section]) -> tuple[Markup, list[Section]]:
+def _split_off_bottleneck(sections: Sequence[Section], front: ReportFrontMatter) -> tuple[Markup, list[Section]]:
     """Render the section on the bottleneck as the collapsed end of "What limited throughput"; return the others too."""
     parts = [part for section in sections if section.heading == _BOTTLENECK_HEADING for part in section.parts]
+    if not (front.limits and parts):
+        return Markup(), list(sections)
     others = [section for section in sections if section.heading != _BOTTLENECK_HEADING]
-    return _render_collapsed_section(Section(_BOTTLENECK_LABEL, parts), _BOTTLENECK_ID) if parts else Markup(), others
+    return _render_collapsed_section(Section(_BOTTLENECK_LABEL, parts), _BOTTLENECK_ID), others
 
 
 def _list_expanded_groups(front: ReportFrontMatter, bottleneck: Markup) -> list[tuple[str, str, list[Markup]]]:
@@ -114,6 +115,14 @@ def _list_expanded_groups(front: ReportFrontMatter, bottleneck: Markup) -> list[
     if front.over_time and front.waits:
         groups.append((_WAITS, "waits", [tag("div.lk", front.waits)]))
     return groups
+
+
+def _list_expanded_links(
+    front: ReportFrontMatter, groups: Sequence[tuple[str, str, list[Markup]]]
+) -> list[tuple[str, str]]:
+    """Return the label and id of the navigation's links to the replay and the expanded groups."""
+    links = [("Replay", "replay")] if front.replay else []
+    return links + [(heading, name) for heading, name, _ in groups]
 
 
 def _list_result_sections(all_sections: Sequence[Section], front: ReportFrontMatter) -> list[Section]:
