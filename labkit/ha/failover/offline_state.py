@@ -53,6 +53,10 @@ _LOGICAL_DECODING_MESSAGE = "starting logical decoding for slot"
 _PROCESS_ID = re.compile(r"\[(\d+)\]")
 _STANDBY_NAMES = "synchronous_standby_names"
 _DEFAULTS = {_STANDBY_NAMES: "", "synchronous_commit": "on"}
+_UNREADABLE_TIMES = (
+    "labkit cannot read from the primary's log when synchronous replication began (that needs %m in log_line_prefix, "
+    "and a known log_timezone such as 'UTC'; set them on every node, and restart the nodes)"
+)
 
 
 @dataclass
@@ -69,6 +73,7 @@ class SyncReplicationHistory:
         has_sync_standby: whether the log shows a standby becoming synchronous after `in_force_since`.
         weaker_until: the last time at which commits waited for too few replicas, or for standbys outside the cluster.
             None if the log shows no such time.
+        lacks_change_time: whether `weaker_until` is infinite only because a log line has no readable time.
         external_standbys: synchronous standbys since the last start that are not members of the cluster.
         external_until: for each such standby, also before the last start, the last time at which it could acknowledge
             commits. Infinite if it could until the end.
@@ -77,6 +82,7 @@ class SyncReplicationHistory:
     in_force_since: float = math.inf
     has_sync_standby: bool = False
     weaker_until: float | None = None
+    lacks_change_time: bool = False
     external_standbys: set[str] = field(default_factory=set)
     external_until: dict[str, float] = field(default_factory=dict)
 
@@ -104,10 +110,13 @@ class SyncReplicationHistory:
         """Describe any sign in the log that unreplicated commits were acknowledged; "" if there is none.
 
         There are two signs: a synchronous standby outside the cluster, and commits that waited for too few replicas at
-        or after `missing_since`, the earliest possible time of the first unreplicated commit.
+        or after `missing_since`, the earliest possible time of the first unreplicated commit. A change to a stricter
+        setting at an unknown time counts as the second sign, because it may have followed that commit.
         """
         if self.external_standbys:
             return f"{join_with_and(sorted(self.external_standbys))}, outside this cluster, could acknowledge commits"
+        if self.lacks_change_time:
+            return _UNREADABLE_TIMES
         if self.weaker_until is not None and (missing_since or 0) <= self.weaker_until:
             return "commits may have been made while synchronous_standby_names or synchronous_commit was lower"
         return ""
@@ -161,10 +170,11 @@ def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -
                     unlisted_at = min(history.external_until[standby], parse_timestamp(prefix) or math.inf)
                     history.external_until[standby] = math.inf if is_listed else unlisted_at
             standbys_by_setting[name] = _count_required_standbys(name, value, replicas_needed)
+    history.lacks_change_time = history.weaker_until == math.inf
     # The configuration files may require more standbys than the last value in the log, if the server never reloaded
     # them. Commits then waited for too few replicas until the primary failed.
     if min(standbys_by_setting.values(), default=math.inf) < replicas_needed:
-        history.weaker_until = math.inf
+        history.weaker_until, history.lacks_change_time = math.inf, False
     # A log that does not reach back to the server's start proves nothing: a standby outside the cluster may have become
     # synchronous in the missing part.
     if not has_start:

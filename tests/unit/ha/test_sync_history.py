@@ -74,6 +74,22 @@ def test_raising_the_number_of_replicas_does_not_cover_earlier_commits():
     assert not is_proven([START, names("ANY 1 (pg2, pg3)"), SYNC, names("ANY 2 (pg2, pg3)")], 25, needed=2)
 
 
+@pytest.mark.parametrize("prefix", ["2026-01-01 00:00:00 UTC [7]: ", "", "2026-01-01 00:00:00.123 IST "])
+@pytest.mark.parametrize(
+    ("messages", "blames_prefix"),
+    [
+        ([START, names("ANY 1 (pg2)"), SYNC], True),
+        ([START, names(""), START, SYNC], True),
+        ([START, names("ANY 1 (pg2)"), SYNC, names("")], False),
+    ],
+)
+def test_unreadable_times_are_named_and_still_count_against_the_quorum(prefix, messages, blames_prefix):
+    history = parse_sync_history("\n".join(f"{prefix}LOG:  {message}" for message in messages), ["pg2"], 1)
+    reason = history.find_evidence_of_acknowledged_loss(parse_timestamp(at(59)))
+    assert reason
+    assert ("log_line_prefix" in reason) == blames_prefix
+
+
 def test_setting_change_without_a_timestamp_proves_nothing():
     log = f"{at(0)} LOG:  {START}\n{at(1)} LOG:  {SYNC}\nLOG:  {names('')}\nLOG:  {names('pg2')}"
     assert parse_sync_history(log, ["pg2"], 1).explain_unproven_quorum(parse_timestamp(at(59)), parse_timestamp(at(58)))
