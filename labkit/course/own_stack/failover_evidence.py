@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
+import pandas as pd
 from psycopg import ClientCursor, Connection
 from psycopg.abc import Buffer
 from psycopg.sql import Composed, Identifier
@@ -27,7 +28,9 @@ def describe_failover(stack: ComposeCluster, promoted: Node) -> str:
     log["message"] = [message.partition("\n")[0] for message in log["message"]]  # without STATEMENT lines
     if len(requests := log.index[log["message"] == "received promote request"]):  # none if the log is translated
         log = log[(log.index >= requests[-1]) & log["message"].str.contains(_PROMOTION)]
-    entries = [f"{row['time']!s:.23} {promoted.name} LOG:  {row['message']}" for _, row in log.tail(20).iterrows()]
+    # log_line_prefix may have no time.
+    log = log.assign(time=["" if pd.isna(time) else f"{time!s:.23} " for time in log["time"]])
+    entries = [f"{row['time']}{promoted.name} LOG:  {row['message']}" for _, row in log.tail(20).iterrows()]
     blocks = {"sql": lines, "text": entries}
     return "\n\n".join("\n".join([f"```{language}", *block, "```"]) for language, block in blocks.items() if block)
 

@@ -41,7 +41,7 @@ _SETTINGS_PENDING = (
 _KEPT_STREAMING = (
     "Warning: {replica} could not be disconnected. It kept streaming, so the modes did not get the same fault."
 )
-NO_LOSS_WARNING = "**Warning: the homework needs an experiment that loses rows. Check `table` and `key_column`.**"
+NO_LOSS_WARNING = "**Warning: the homework needs an experiment that loses rows.**"
 
 
 class LossExperiments(ReadLoads):
@@ -172,7 +172,7 @@ class LossExperiments(ReadLoads):
             on_failure.pop_all()
 
     def describe_audit(self, mode: str) -> str:
-        """Describe an experiment's leading audit, and what became of the rows if the old primary was restarted."""
+        """Describe an experiment's leading audit, and state it if no promoted node was audited."""
         run = self._open_shown_run(mode)
         audits = run.audits()
         if not audits["leading"].any():
@@ -182,7 +182,7 @@ class LossExperiments(ReadLoads):
         if mode == "async" and not leading["lost"]:
             sentences.append(NO_LOSS_WARNING)
         elif _ended_without_promotion(run):
-            sentences.append("The old primary was restarted, so its rows came back; a promotion would have lost them.")
+            sentences.append("That replica was audited without a promotion.")
         return " ".join(sentences)
 
     def tabulate_losses(self) -> pd.DataFrame:
@@ -211,7 +211,7 @@ class LossExperiments(ReadLoads):
             name = kill_finding.name_mode(mode)
             clause = f"{result['lost']:,} of {result['acknowledged']:,} acknowledged rows with {name}"
             if _ended_without_promotion(run):
-                clause += " (until the old primary's restart)"
+                clause += " (on the freshest replica, without a promotion)"
             if mode not in self.modes:
                 clause += f" in a separate run on {result['time']:%Y-%m-%d}"
             clauses.append(clause)
@@ -219,10 +219,8 @@ class LossExperiments(ReadLoads):
             return "No kill has a valid audit."
         if all(map(kill_finding.find_isolation_s, runs.values())):
             kill = "With all replicas disconnected, killing the primary"
-        elif "keep" in self.list_reported_modes():
-            kill = "Killing the primary"
         else:
-            kill = "With replicas made to lag, killing the primary"
+            kill = "Killing the primary"
         return " ".join([f"{kill} lost {', and '.join(clauses)}.", *_describe_isolated_commits(runs)])
 
 

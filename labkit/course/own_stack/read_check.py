@@ -1,23 +1,26 @@
 """Which nodes serve a backend's read requests, and at what cost, judged from PostgreSQL's cumulative statistics.
 
 A busy session reports its scans once a second, and an idle one up to 10 s late. Late scans of other requests can
-therefore fall into two consecutive windows, so a result needs three windows that agree.
+therefore fall into two consecutive windows, so a result needs three windows that agree. Such windows only
+estimate the scanned rows: behind Pgpool-II, where each client has a session on every node, one can miss a third.
 """
 
 from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import pandas as pd
 
+from labkit._internal.progress import print_notice
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.kit.http_api import ApiRequest
 
 _Sessions = dict[str, list[sql.Connection]]
-SCANNED_ROWS, SESSIONS, LATENCY_S = COSTS = ["scanned_rows", "sessions", "latency_s"]
+SCANNED_ROWS, SESSIONS, LATENCY_S, COUNTED_ROWS = COSTS = ["scanned_rows", "sessions", "latency_s", "counted_rows"]
+MIN_SCANNED_ROWS = 10_000  # about a millisecond of CPU, or ten times a look-up by key
 # pg_stat_database has the column `sessions` from PostgreSQL 14.
 _COUNTERS = """
 SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0)::float8, coalesce(sum(seq_tup_read), 0)::float8,
@@ -25,6 +28,8 @@ SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0)::float8, coalesce(sum(
         WHERE datname = current_database())
 FROM pg_stat_user_tables"""
 _WINDOW_S, _PAUSE_S = 1.1, 0.02
+_COUNT_S = 3.0
+_IDLE_REPORT_S = 10.5  # PGSTAT_IDLE_INTERVAL, and a margin. No view shows whether a session has unreported counts.
 _AGREEING_WINDOWS, _MAX_WINDOWS = 3, 11
 _MAX_ROW_SPREAD = 4  # A window misses the rows that its sessions have not reported yet.
 _MIN_SCANS = 0.4  # per request; below 1, because a window's last scans are reported in the next one
@@ -32,14 +37,45 @@ _MIN_SCANS = 0.4  # per request; below 1, because a window's last scans are repo
 
 def find_serving_nodes(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataFrame:
     """Send each request alone. Return its scans per request on the `primary` and the `replicas`, and `served_by`."""
-    return measure_requests(stack, requests).drop(columns=COSTS)
+    return _estimate_requests(stack, requests).drop(columns=[SCANNED_ROWS, SESSIONS, LATENCY_S])
 
 
 def measure_requests(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataFrame:
-    """Return the table of `find_serving_nodes`, with each request's scanned rows, new sessions and latency."""
+    """Return the table of `find_serving_nodes`, with each request's scanned rows, new sessions and latency.
+
+    A large estimate of `scanned_rows` is replaced by a count. `counted_rows` has that count too, and is otherwise 0.
+    """
+    table = _estimate_requests(stack, requests).assign(**{COUNTED_ROWS: 0.0})
+    for request in requests:
+        if table[SCANNED_ROWS][request.name] >= MIN_SCANNED_ROWS:
+            print_notice(f"Counting the rows that {request.name} scans, which takes about 25 s.")
+            table.loc[request.name, [SCANNED_ROWS, COUNTED_ROWS]] = _count_scanned_rows(stack, request)
+    return table
+
+
+@contextlib.contextmanager
+def _open_sessions(stack: Cluster) -> Iterator[_Sessions]:
+    """Keep a session open on each node, because a gap between the windows would skew their counts."""
     nodes = {"primary": [stack.primary()], "replicas": stack.replicas()}
-    with contextlib.ExitStack() as sessions:  # kept open, because a gap between the windows would skew their counts
-        groups = {name: [sessions.enter_context(node.session()) for node in nodes[name]] for name in nodes}
+    with contextlib.ExitStack() as sessions:
+        yield {name: [sessions.enter_context(node.session()) for node in nodes[name]] for name in nodes}
+
+
+def _count_scanned_rows(stack: Cluster, request: ApiRequest) -> int:
+    """Return the increase of seq_tup_read per request, between two moments at which all sessions have reported."""
+    time.sleep(_IDLE_REPORT_S)
+    with _open_sessions(stack) as groups:
+        background_per_s = _measure_window(groups)[0][SCANNED_ROWS]
+        first, start = _read_counters(groups)[SCANNED_ROWS], time.monotonic()
+        sent = _repeat_request(request, _COUNT_S)
+    time.sleep(_IDLE_REPORT_S)
+    with _open_sessions(stack) as groups:
+        rows = _read_counters(groups)[SCANNED_ROWS] - first - background_per_s * (time.monotonic() - start)
+    return max(0, round(rows / sent))
+
+
+def _estimate_requests(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataFrame:
+    with _open_sessions(stack) as groups:
         background = _measure_window(groups)[0]
         for _ in range(_AGREEING_WINDOWS - 1):
             if background[list(groups)].any():  # late scans of an earlier load are missing from at least one window
@@ -82,14 +118,21 @@ def _combine_windows(windows: Sequence[pd.Series[float]]) -> pd.Series[float]:
 
 def _measure_window(groups: _Sessions, request: ApiRequest | None = None) -> tuple[pd.Series[float], float]:
     """Repeat a request, or send nothing, for one window. Return the counters' increase per second, and requests/s."""
-    first, start, sent = _read_counters(groups), time.monotonic(), 0
-    while time.monotonic() < start + _WINDOW_S:
+    first, start = _read_counters(groups), time.monotonic()
+    sent = _repeat_request(request, _WINDOW_S)
+    elapsed_s = time.monotonic() - start
+    return (_read_counters(groups) - first) / elapsed_s, sent / elapsed_s
+
+
+def _repeat_request(request: ApiRequest | None, duration_s: float) -> int:
+    """Send a request repeatedly, or only wait. Return the number of requests."""
+    deadline, sent = time.monotonic() + duration_s, 0
+    while time.monotonic() < deadline:
         if request:
             request.send()
             sent += 1
         time.sleep(_PAUSE_S)
-    elapsed_s = time.monotonic() - start
-    return (_read_counters(groups) - first) / elapsed_s, sent / elapsed_s
+    return sent
 
 
 def _read_counters(groups: _Sessions) -> pd.Series[float]:

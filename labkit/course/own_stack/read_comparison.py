@@ -25,12 +25,14 @@ from labkit.analysis.report.side_by_side_table import format_usage, side_by_side
 from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
 from labkit.course import read_finding
 from labkit.course.own_stack.lab_project import READ_TARGETS, get_primary_name
+from labkit.errors import LabkitError
 from labkit.results.store import Run
 
 QUERIES = ("get-user", "search-users")
 Pair = Mapping[str, Mapping[str, Run]]
 """The runs of one pair of loads, by step and query."""
 SERVING_SHARE = 0.8  # below 1, because an idle session reports the last scans of an earlier load up to 10 s late
+_MIN_NODE_SHARE = 0.1  # of a load's table scans; a node with less has served only health checks or the like
 _FACTS_FIELD = "lab_4"
 _MAX_ROW_CHANGE = 0.01  # the lab's own checks register some users
 _MORE_CONNECTIONS_RATIO, _MORE_CONNECTIONS_COUNT = 1.4, 3  # A pool that grows on demand varies by a few connections.
@@ -39,7 +41,7 @@ _MORE_CONNECTIONS_RATIO, _MORE_CONNECTIONS_COUNT = 1.4, 3  # A pool that grows o
 def store_load_facts(run: Run, facts: Mapping[str, Any]) -> None:
     """Add to run.json what a load test does not record: `rows`, `indexes`, `requests` and `login_ns`.
 
-    The facts `scanned_rows`, `sessions` and `latency_s` have each query's figure of `read_check.measure_requests`.
+    The facts in `read_check.COSTS` have each query's figure of `read_check.measure_requests`.
     """
     fields: Any = {_FACTS_FIELD: dict(facts)}
     run.update(**fields)
@@ -119,29 +121,34 @@ class ReadComparison:
         described = ", and ".join(_describe_change(query, *loads) for query, loads in self._loads.items())
         valid = [loads for loads in self._loads.values() if all(map(read_finding.is_valid, loads))]
         users = format_quantity(self.pairs[-1]["after"][QUERIES[0]].parameter("vus", int), "user")
-        clauses = [f"After the move to the replicas, with {users}, {described}"]
+        move = "the move to the replicas" if self._has_moved_to_replicas() else "the move"
+        clauses = [f"After {move}, with {users}, {described}"]
         if valid and not any(estimate_change(before, after, "requests_per_s").interval for before, after in valid):
             clauses.append(f"there is no confidence interval from {format_quantity(len(self.pairs), 'pair')} of loads")
         if self.list_warnings():
             clauses.append("other conditions changed too (see the warnings)")
         if self.describe_added_connections():
-            clauses.append("the serving nodes also had more connections, so two things changed")
+            clauses.append("the serving nodes also had more open connections")
         return "; ".join(clauses) + "."
 
+    def _has_moved_to_replicas(self) -> bool:
+        """Return whether the samples show that a replica served each query after the move."""
+        return all(_find_serving_nodes(after) - {get_primary_name(after.run)} for _, after in self._loads.values())
+
     def describe_added_connections(self) -> str:
-        """Say so if the replicas had clearly more connections than the primary had before; otherwise return ""."""
+        """Describe a clear increase in the connections that the users could keep busy; otherwise return ""."""
         clauses = []
         for query, (first, second) in self._loads.items():
-            before = first.read_figure(get_primary_name(first.run), "connections")
-            replicas = {node.name for node in second.run.record.nodes} - {get_primary_name(second.run)}
-            after = sum(second.read_figure(node, "connections") for node in replicas)
-            if after >= _MORE_CONNECTIONS_RATIO * before and after >= before + _MORE_CONNECTIONS_COUNT:
+            before, after = _count_serving_connections(first), _count_serving_connections(second)
+            usable = min(after, second.run.parameter("vus", int))  # A user has one request in flight.
+            if usable >= _MORE_CONNECTIONS_RATIO * before and usable >= before + _MORE_CONNECTIONS_COUNT:
                 clauses.append(f"from {before:.0f} to {after:.0f} with {query}")
         if not clauses:
             return ""
+        # Pgpool-II connects each client to every node, so more open connections do not prove a larger pool.
         return (
-            f"The connections to the serving nodes went {', and '.join(clauses)}, so the move changed two things. "
-            "For a fair comparison, divide the primary's pool size among the replicas."
+            f"The connections to the serving nodes went {', and '.join(clauses)}. If the backend's pools grew, the "
+            "move changed two things: for a fair comparison, keep their total size the same."
         )
 
     def describe_primary(self) -> str:
@@ -174,6 +181,14 @@ def describe_quota_comparison(runs: Mapping[str, Run]) -> str:
     return f"With {quota} for each node and {users}, {_describe_change(group.name, *group.loads)}."
 
 
+def describe_node_cpu(after: Run) -> str:
+    """State each node's CPU use after the move, which shows a serving node below its quota too; "" if unmeasured."""
+    usage = list_load_usages(after)[0]
+    percents = usage.means["cpu_percent"]
+    clauses = [f"{node} {format_usage(percents[node])} %" for node in usage.nodes if node in percents]
+    return f"CPU use after the move, as a share of one core: {', '.join(clauses)}." if clauses else ""
+
+
 def _describe_change(name: str, before: ComparedLoad, after: ComparedLoad) -> str:
     if not (read_finding.is_valid(before) and read_finding.is_valid(after)):
         return f"{name} has no valid comparison"
@@ -185,6 +200,21 @@ def _describe_change(name: str, before: ComparedLoad, after: ComparedLoad) -> st
     if change.interval:
         details += [f"paired 95 % CI {format_change_interval(*change.interval)}", change.verdict]
     return f"{text} ({', '.join(details)})"
+
+
+def _find_serving_nodes(load: ComparedLoad) -> set[str]:
+    """Return the nodes with a clear share of a load's table scans; none if the scans were not sampled."""
+    try:
+        scans = pd.DataFrame(map(count_scans, load.runs)).sum()
+    except LabkitError:
+        return set()
+    return set(scans.index[scans > _MIN_NODE_SHARE * scans.sum()])
+
+
+def _count_serving_connections(load: ComparedLoad) -> float:
+    """Return the mean open connections of all serving nodes together; NaN if those nodes are unknown."""
+    nodes = _find_serving_nodes(load)
+    return sum(load.read_figure(node, "connections") for node in nodes) if nodes else math.nan
 
 
 def count_scans(run: Run) -> pd.Series[int]:

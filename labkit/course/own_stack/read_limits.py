@@ -87,9 +87,9 @@ def _name_limit(limit: Saturation) -> str:
 
 
 def _suggest_remedy(limit: Saturation, usage: LoadUsage, *, scans_table: bool) -> str:
-    """Name what would raise a limit; "" if the limit is unknown, and the query has no known fault."""
+    """Name what would raise a limit; "" if the limit is unknown, or if its figures suggest no remedy."""
     is_node = limit.node in usage.nodes
-    if scans_table and (is_node or not limit.resource):
+    if scans_table and is_node and limit.resource:
         return "an index that the query can use"
     match limit.kind:
         case "quota":
@@ -99,8 +99,6 @@ def _suggest_remedy(limit: Saturation, usage: LoadUsage, *, scans_table: bool) -
             return f"more worker processes in {limit.node}" + ("" if has_spare_core else ", and cores for them")
         case "generator":
             return "more load generators, which the option `processes` of `load_test` starts"
-        case "machine" if limit.node == OTHER_PROGRAMS:
-            return "closing other programs, or more cores if the backend is one of them"
-        case "machine":
+        case "machine" if limit.node != OTHER_PROGRAMS:
             return "cheaper queries, or replicas with CPU of their own" if is_node else "more cores"
     return ""

@@ -10,24 +10,24 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from labkit._internal.number_formatting import format_number, join_with_and
-from labkit.course.own_stack.read_check import SCANNED_ROWS, SESSIONS
+from labkit.course.own_stack.read_check import COUNTED_ROWS, MIN_SCANNED_ROWS, SCANNED_ROWS, SESSIONS
 
 FactsByStep = Mapping[str, Mapping[str, Any]]
-_MIN_SCANNED_ROWS = 10_000  # about a millisecond of CPU, or ten times a look-up by key
 _MIN_SESSIONS = 0.7  # below 1, because a window's last sessions can be reported in the next one
 
 
 def list_scanning_queries(facts: FactsByStep) -> list[str]:
     """List the queries that scan a large table in some step."""
-    return list(_select_costs(facts, SCANNED_ROWS, _MIN_SCANNED_ROWS))
+    return list(_select_costs(facts, SCANNED_ROWS, MIN_SCANNED_ROWS))
 
 
 def describe_costs(facts: FactsByStep) -> Iterator[str]:
     """Yield a sentence for each query that scans a large table, and one if requests open connections."""
-    for query, rows_by_step in _select_costs(facts, SCANNED_ROWS, _MIN_SCANNED_ROWS).items():
-        rows = format_number(sum(rows_by_step.values()) / len(rows_by_step), 1)
+    counted = _select_costs(facts, COUNTED_ROWS, MIN_SCANNED_ROWS)
+    for query, rows_by_step in _select_costs(facts, SCANNED_ROWS, MIN_SCANNED_ROWS).items():
+        rows = _describe_counted_rows(counted.get(query, {}))
         yield (
-            f"{query} scans a large table{_name_only_step(rows_by_step, facts)}: about {rows} rows for each request "
+            f"{query} scans a large table{_name_only_step(rows_by_step, facts)}{rows} "
             "(`pg_stat_user_tables.seq_tup_read`). Check its index."
         )
     if connecting := _select_costs(facts, SESSIONS, _MIN_SESSIONS):
@@ -36,6 +36,12 @@ def describe_costs(facts: FactsByStep) -> Iterator[str]:
             f"The backend opens a connection for each request of {names} (`pg_stat_database.sessions`). A pool would "
             "save that work. The nodes' load reads too low, because it misses such short-lived processes."
         )
+
+
+def _describe_counted_rows(rows_by_step: Mapping[str, float]) -> str:
+    """Return the steps' common figure, or both figures; "" for loads of labkit 0.9.0, which have only an estimate."""
+    figures = dict.fromkeys(format_number(float(rows), 2) for rows in sorted(rows_by_step.values()))
+    return f": about {' to '.join(figures)} rows for each request" if figures else ""
 
 
 def _select_costs(facts: FactsByStep, counter: str, minimum: float) -> dict[str, dict[str, float]]:

@@ -71,7 +71,7 @@ class SavedNotebookSupport(LossExperiments):
             if serving != (expected := "primary" if step == "before" else "replicas"):
                 text += f" **Warning: only the {expected} should have served this load.**"
         else:
-            text += ". **Warning: no node reported a table scan, so a cache may have served this load.**"
+            text += ". **Warning: no node reported a table scan.**"
         if not (failed := table["errors"].sum()):
             return f"{text} No request failed."
         codes = frames.errors(run).groupby("sqlstate")["requests"].sum()

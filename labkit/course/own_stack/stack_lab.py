@@ -22,7 +22,7 @@ from labkit.course import lab_report
 from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.loss_experiments import check_streaming
 from labkit.course.own_stack.quota_loads import QuotaLoads
-from labkit.course.own_stack.read_comparison import ReadComparison, describe_quota_comparison
+from labkit.course.own_stack.read_comparison import ReadComparison, describe_node_cpu, describe_quota_comparison
 from labkit.course.own_stack.read_limits import ReadLimits
 from labkit.course.own_stack.saved_notebooks import SavedNotebookSupport
 from labkit.course.provenance.kernel_page import warn_if_outdated
@@ -39,8 +39,7 @@ _ADD_REPLICAS = make_text_remedy(
 )
 _QUOTA_NOTE = (
     "The quota imitates small servers that each have CPU of their own. This is one pair of short loads, so the change "
-    "is a rough figure. Two replicas can gain over 100 % if each has fewer connections than the primary had, because "
-    "a request then costs less CPU."
+    "is a rough figure."
 )
 
 
@@ -83,7 +82,7 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
             limits = ReadLimits({step: {run.parameter("workload", str): run} for step, run in runs.items()})
             result = render_inline_code(describe_quota_comparison(runs))
             heading = build_html_output(tag("h3", "With a CPU quota"), result)
-            display_outputs([heading, *limits.build_outputs([_QUOTA_NOTE])])
+            display_outputs([heading, *limits.build_outputs([describe_node_cpu(runs["after"]), _QUOTA_NOTE])])
 
     def _open_quota_pair(self, reads: ReadComparison) -> dict[str, Run]:
         runs = self._open_quota_runs(reads.pairs[0]["before"])

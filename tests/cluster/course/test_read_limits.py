@@ -1,5 +1,8 @@
 """The causes that lab 4 reports: each fact where it is true, and none where it is not."""
 
+import contextlib
+import itertools
+import re
 import types
 
 import pandas as pd
@@ -10,11 +13,12 @@ import labkit
 from labkit.analysis.frames.saturation_rules import Saturation
 from labkit.course.lab_job import LabJob
 from labkit.course.own_stack import quota_loads, read_check, read_limits, request_costs
-from labkit.course.own_stack.read_comparison import QUERIES, ReadComparison
+from labkit.course.own_stack.read_comparison import QUERIES, ReadComparison, describe_node_cpu
 from labkit.errors import Declined
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 LOOK_UP, SCAN = "SELECT name FROM users WHERE id = 7", "SELECT id FROM users WHERE name = 'nobody'"
+SCANS = "SELECT sum(seq_scan + idx_scan) AS scans FROM pg_stat_user_tables"
 FAILING = "SELECT 1 / (nextval('numbers') % 5)"
 
 
@@ -34,15 +38,25 @@ def lab(request):
     return labkit.StackLab(request.node.name, "", "both", allow_undo=False, example="")
 
 
+def load_look_ups(servers, on, users):
+    sample = {f"scans on {node.name}": (node, SCANS) for node in servers.nodes}
+    size = {"vus": users, "connections": users, "duration_s": 2.5}
+    return labkit.load_test(servers, LOOK_UP, on=on, setup="none", sample=sample, **size)
+
+
+@contextlib.contextmanager
+def open_pool(nodes):
+    with contextlib.ExitStack() as pool:
+        yield [pool.enter_context(psycopg.connect(node.url, autocommit=True)) for node in nodes]
+
+
 @pytest.fixture(scope="module")
 def loads(servers):
-    """Return short loads by target and number of connections."""
-    return {
-        (on, count): labkit.load_test(
-            servers, LOOK_UP, on=on, vus=count, connections=count, duration_s=2.5, setup="none"
-        )
-        for on, count in [("primary", 4), ("replicas", 5), ("replicas", 8)]
-    }
+    """Return short loads by target and number of open connections. Of 14 connections, 10 are idle."""
+    sizes = [("primary", 4), ("replicas", 5), ("replicas", 8), ("all", 8)]
+    runs = {size: load_look_ups(servers, *size) for size in sizes}
+    with open_pool(servers.replicas() * 10):
+        return runs | {("replicas", 14): load_look_ups(servers, "replicas", 4)}
 
 
 def test_a_table_scan_and_a_connection_for_each_request_are_blamed_on_the_right_query(lab, servers):
@@ -50,17 +64,26 @@ def test_a_table_scan_and_a_connection_for_each_request_are_blamed_on_the_right_
         with psycopg.connect(servers.primary().url) as connection:
             connection.execute(LOOK_UP)
 
-    with psycopg.connect(servers.primary().url, autocommit=True) as pooled:
-        senders = zip(QUERIES, [connect_and_look_up, lambda: pooled.execute(SCAN)], strict=True)
+    with open_pool([servers.primary()] * 12) as pool:  # Each session reports its scans late, as behind Pgpool-II.
+        pooled = itertools.cycle(pool)
+        senders = zip(QUERIES, [connect_and_look_up, lambda: next(pooled).execute(SCAN)], strict=True)
         requests = [types.SimpleNamespace(name=name, send=send) for name, send in senders]
         table = lab.check_reads(servers, requests, "before", stop=True)
     assert list(table.columns) == ["scans per request, primary", "scans per request, replicas", "served_by"]
-    assert lab._load_facts["scanned_rows"] == {"get-user": 0, "search-users": pytest.approx(30_000, rel=0.5)}
+    assert lab._load_facts["scanned_rows"] == {"get-user": 0, "search-users": pytest.approx(30_000, rel=0.01)}
     scan, connections = request_costs.describe_costs({"before": lab._load_facts})
-    assert scan.startswith("search-users scans a large table: about ")
+    assert scan.startswith("search-users scans a large table: about 30,000 rows ")
     assert "for each request of get-user (" in connections
     scan, _ = request_costs.describe_costs({"before": lab._load_facts, "after": {}})
     assert "large table before the move" in scan
+
+
+def test_scanned_rows_are_stated_only_if_counted_and_are_not_averaged():
+    (estimated,) = request_costs.describe_costs({"before": {"scanned_rows": {"search-users": 40_000.0}}})
+    assert "40,000" not in estimated
+    rows = {"before": 150_000.0, "after": 20_000.0}
+    facts = {step: {key: {"search-users": rows[step]} for key in ("scanned_rows", "counted_rows")} for step in rows}
+    assert "20,000 to 150,000 rows" in next(request_costs.describe_costs(facts))
 
 
 def test_late_reports_of_a_search_are_not_blamed_on_the_next_request():
@@ -68,14 +91,23 @@ def test_late_reports_of_a_search_are_not_blamed_on_the_next_request():
     assert read_check._combine_windows(windows)["scanned_rows"] == 0
 
 
-@pytest.mark.parametrize(("count", "is_reported"), [(5, False), (8, True)])
-def test_clearly_more_connections_after_the_move_are_reported(loads, count, is_reported):
-    reads = ReadComparison(
-        [{"before": {"get-user": loads["primary", 4]}, "after": {"get-user": loads["replicas", count]}}]
-    )
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("labkit.course.own_stack.read_comparison.QUERIES", ["get-user"])
-        assert (f"from 4 to {count} " in reads.describe_added_connections()) == is_reported
+@pytest.mark.parametrize(
+    ("on", "count", "is_reported"),
+    [("replicas", 5, False), ("replicas", 8, True), ("all", 8, True), ("replicas", 14, False), ("primary", 4, False)],
+)
+def test_more_usable_connections_to_the_serving_nodes_are_reported(loads, monkeypatch, on, count, is_reported):
+    monkeypatch.setattr("labkit.course.own_stack.read_comparison.QUERIES", ["get-user"])
+    reads = ReadComparison([{"before": {"get-user": loads["primary", 4]}, "after": {"get-user": loads[on, count]}}])
+    text = reads.describe_added_connections()
+    assert f"from 4 to {count} " in text if is_reported else not text
+    assert reads._has_moved_to_replicas() == (on != "primary")
+
+
+def test_a_primary_that_still_serves_reads_is_named_with_its_cpu_use(loads):
+    run = loads["all", 8]
+    stated = {node: float(percent) for node, percent in re.findall(r"(pg\d) ([\d.]+) %", describe_node_cpu(run))}
+    sampled = run.resources().groupby("node").cpu_percent.mean()
+    assert stated == pytest.approx(sampled[["pg1", "pg2"]].to_dict(), abs=1)
 
 
 ONE_CORE = Saturation("one core", "a single thread of api", "", "api")
