@@ -48,10 +48,11 @@ LAB_1 = [
 
 MODE, MODE_CHECK, KILL, POSITIONS = "standby_names =", "REPLICATION =", "old.kill()", "POSITION ="
 AUDIT, FINDING, HISTOGRAM = "labkit.audit(", "show_finding", "ax.hist"
-AFTER_POSITIONS = ["pg_promote", "AS node", "first_write =", "primary_conninfo", "first_write.result"]
+TABLE = "positions.drop"
+AFTER_POSITIONS = [TABLE, "pg_promote", "AS node", "first_write =", "primary_conninfo", "first_write.result"]
 LAB_2 = [
     ("all cells", lambda lab: lab.run_range(), []),
-    ("unchanged parameters, a chart and the audit", lambda lab: lab.run(PARAMETERS, HISTOGRAM, POSITIONS, AUDIT), []),
+    ("unchanged parameters, a chart and the audit", lambda lab: lab.run(PARAMETERS, HISTOGRAM, TABLE, AUDIT), []),
     ("the lab's suggestion", lambda lab: lab.add("cluster.rejoin(old)\nassert old in cluster.replicas()"), []),
     ("another lag", lambda lab: lab.set(lag_s=0.7), [PARAMETERS, START, KILL]),
     ("the lag set back", lambda lab: lab.set(lag_s=0.5), []),
