@@ -172,7 +172,7 @@ class LossExperiments(ReadLoads):
             on_failure.pop_all()
 
     def describe_audit(self, mode: str) -> str:
-        """Describe an experiment's leading audit, and state it if no promoted node was audited."""
+        """Describe an experiment's leading audit, and what became of the rows if the old primary was restarted."""
         run = self._open_shown_run(mode)
         audits = run.audits()
         if not audits["leading"].any():
@@ -182,7 +182,7 @@ class LossExperiments(ReadLoads):
         if mode == "async" and not leading["lost"]:
             sentences.append(NO_LOSS_WARNING)
         elif _ended_without_promotion(run):
-            sentences.append("That replica was audited without a promotion.")
+            sentences.append("The old primary was restarted, so its rows came back; a promotion would have lost them.")
         return " ".join(sentences)
 
     def tabulate_losses(self) -> pd.DataFrame:
