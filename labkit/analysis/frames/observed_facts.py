@@ -112,7 +112,13 @@ def _describe_exits(run: Run, blocks: Sequence[LoadBlock], failed: Sequence[Load
         if alike[0].restarted:
             phrase += ", and was restarted"
         may_serve = request_stats.is_api_load(run) or any(name in block.nodes for block in failed)
-        yield ObservedFact(phrase, CONTAINER_EXIT_TAG, may_serve and _has_mostly_hard_failures(failed))
+        explains_failures = may_serve and _has_mostly_hard_failures(failed) and not all(map(_has_finished, alike))
+        yield ObservedFact(phrase, CONTAINER_EXIT_TAG, explains_failures)
+
+
+def _has_finished(exited: ContainerExit) -> bool:
+    """Return whether a container ended by itself and successfully, as one that migrates the schema does."""
+    return exited.exit_code == 0 and not (exited.signalled or exited.restarted or exited.out_of_memory)
 
 
 def _is_planned(run: Run, exited: ContainerExit) -> bool:
@@ -154,7 +160,7 @@ def _describe_exhausted_ports(blocks: Sequence[LoadBlock], failed: Sequence[Load
     responses = sum(block.requests for block in blocks) - failures[CANNOT_CONNECT] - _count_overload_failures(failures)
     if sum(block.closing_responses for block in blocks) > _NEARLY_ALL * responses > 0:
         phrase += ", and the backend closes each connection after one response: enable HTTP keep-alive in the backend"
-    yield ObservedFact(phrase, NO_PORTS_TAG, bool(failed))
+    yield ObservedFact(phrase, NO_PORTS_TAG, _has_mostly_hard_failures(failed))
 
 
 # --- the servers' log ---------------------------------------------------------------------------------------------

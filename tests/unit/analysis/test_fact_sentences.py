@@ -9,6 +9,7 @@ from labkit.analysis.frames.observed_facts import list_run_facts
 from labkit.analysis.summaries.html import render_warnings
 from labkit.results import json_files, layout
 from labkit.results.schema import SEPARATE_TURNS, InterleavedResult
+from labkit.results.schema.run_record import ContainerExit
 
 pytestmark = pytest.mark.slow
 QUIET = a_host_cpu(cores=4, servers={"pg1": 1.0}, generator=0.5, lab=0.0, others=0.0, idle=2.5, stolen=0.0)
@@ -54,3 +55,16 @@ def test_disturbed_turns_under_the_quota_get_one_warning(run, disturbed):
     notes, limits = labkit.tables.side_by_side(run).attrs["notes"], labkit.frames.saturation(run)["text"]
     for text in (str(run), " ".join(notes), " ".join(limits)):
         assert text.count("25 % of the CPU in 1 of 1 turn under the CPU quota") == int(disturbed)
+
+
+@pytest.mark.parametrize(("exit_code", "explains"), [(0, False), (1, True)])
+def test_container_that_finished_its_work_explains_no_failures(run, exit_code, explains):
+    flags = {"out_of_memory": False, "signalled": False, "restarted": False}
+    run.update(container_exits=[ContainerExit(name="pg1", at_ns=run.blocks[0].to_ns - 1, exit_code=exit_code, **flags)])
+    assert [fact.explains_failures for fact in list_run_facts(add_errors(run, {"LK503": 50}, []))] == [explains]
+
+
+@pytest.mark.parametrize(("sqlstate", "explains"), [("57014", False), ("08001", True)])
+def test_exhausted_ports_explain_no_timeouts(run, sqlstate, explains):
+    run.update(blocks=[block.with_changes(port_errors=1) for block in run.blocks])
+    assert [fact.explains_failures for fact in list_run_facts(add_errors(run, {sqlstate: 50}, []))] == [explains]
