@@ -170,6 +170,11 @@ class Progress:
             display.close(self.total, completed=error is None)
 
 
+def get_kernel_shell() -> Any:
+    """Return IPython's shell if this process is a Jupyter kernel; otherwise None."""
+    return None if _get_ipython_kernel() is None else sys.modules["IPython"].get_ipython()
+
+
 def _get_ipython_kernel() -> Any:
     return getattr(sys.modules["IPython"].get_ipython(), "kernel", None) if "IPython" in sys.modules else None
 

@@ -83,9 +83,9 @@ def start_lab(number: int) -> LabJob:
 
 def _show_figures_inline() -> None:
     """Make `plt.show()` reach the notebook although the job has chosen a backend for files, as with MPLBACKEND=Agg."""
-    shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
-    if getattr(shell, "kernel", None) and os.environ.get("MPLBACKEND", "").lower() in _FILE_BACKENDS:
-        shell.run_line_magic("matplotlib", "inline")  # type: ignore[union-attr]
+    shell = progress.get_kernel_shell()
+    if shell is not None and os.environ.get("MPLBACKEND", "").lower() in _FILE_BACKENDS:
+        shell.run_line_magic("matplotlib", "inline")
 
 
 class LabJob:

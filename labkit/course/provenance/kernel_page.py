@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Mapping
 from typing import Any
 
 from labkit._internal.notice_records import PROVENANCE_MIME
-from labkit._internal.progress import print_notice
+from labkit._internal.progress import get_kernel_shell, print_notice
 from labkit.course.provenance import opened_runs
 from labkit.course.provenance.lab_cells import LabCells
 from labkit.course.provenance.page_check import PageCell, describe_outdated_page
@@ -24,8 +23,7 @@ _PAGES: list[_KernelPage] = []
 
 def record_cells(lab: int, namespace: Mapping[str, Any]) -> None:
     """Add a record to the outputs of this cell and of later ones. Do nothing outside a Jupyter kernel."""
-    shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
-    if shell is None or getattr(shell, "kernel", None) is None:
+    if (shell := get_kernel_shell()) is None:
         return
     if _PAGES and _PAGES[0].tracer.lab == lab:
         _PAGES[0].tracer.restart()

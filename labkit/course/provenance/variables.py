@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from labkit.kit.background_run import BackgroundRun
+from labkit.kit.parameters.notebook_parameters import list_variable_names
 from labkit.results.store import Run
 
 _MAX_ITEMS = 100  # A longer collection holds data, not a lab's runs.
@@ -31,19 +32,15 @@ def parse_statements(code: str) -> list[Statement]:
 
 
 def _parse_statement(statement: ast.stmt) -> Statement:
-    stored = _list_names(statement, ast.Store)
+    stored = frozenset(list_variable_names(statement, ast.Store))
     local = {node.arg for node in ast.walk(statement) if isinstance(node, ast.arg)}
     for node in ast.walk(statement):
         if isinstance(node, ast.comprehension):
-            local |= _list_names(node.target, ast.Store)
-    reads = _list_names(statement, ast.Load) - stored - local
+            local.update(list_variable_names(node.target, ast.Store))
+    reads = frozenset(list_variable_names(statement, ast.Load)) - stored - local
     if isinstance(statement, ast.FunctionDef):
         return Statement(reads, function=statement.name)
     return Statement(reads, stored - local)
-
-
-def _list_names(tree: ast.AST, context: type[ast.expr_context]) -> frozenset[str]:
-    return frozenset(node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, context))
 
 
 def find_held_runs(value: object) -> Iterator[Run]:

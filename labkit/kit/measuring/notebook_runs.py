@@ -12,6 +12,7 @@ from pathlib import Path
 from weakref import WeakValueDictionary
 
 from labkit._internal.notice_records import RUNS_MIME
+from labkit._internal.progress import get_kernel_shell
 from labkit.errors import LabkitError
 from labkit.results.store import Run, read_run
 
@@ -37,8 +38,7 @@ def list_finished_runs() -> list[Path]:
 
 def record_after_cell(run: Run) -> None:
     """Record the run's results in the notebook when the current cell ends. Do nothing outside a Jupyter kernel."""
-    shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
-    if shell is None or getattr(shell, "kernel", None) is None:
+    if (shell := get_kernel_shell()) is None:
         return
     _OPEN_RUNS[run.path] = run
     _UNRECORDED.append(run.path)

@@ -145,10 +145,10 @@ def _find_misspelt_parameters(source: str, namespace: Mapping[str, Any], known: 
     dependencies = {
         (name, target)
         for target, value in _parse_cell_assignments(source).items()
-        for name in _list_variable_names(value, ast.Load)
+        for name in list_variable_names(value, ast.Load)
     }
-    used, misspelt = _list_variable_names(tree, ast.Load), []
-    for name in _list_variable_names(tree, ast.Store):
+    used, misspelt = list_variable_names(tree, ast.Load), []
+    for name in list_variable_names(tree, ast.Store):
         if name in known or name not in namespace or name[0] == "_":
             continue
         close_matches = difflib.get_close_matches(name.lower(), known, n=1)
@@ -185,7 +185,7 @@ def print_warning(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def _list_variable_names(tree: ast.AST, context: type[ast.expr_context]) -> list[str]:
+def list_variable_names(tree: ast.AST, context: type[ast.expr_context]) -> list[str]:
     """Return the variable names that `tree` reads (`ast.Load`) or assigns (`ast.Store`)."""
     names = (node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, context))
     return list(dict.fromkeys(names))
@@ -194,7 +194,7 @@ def _list_variable_names(tree: ast.AST, context: type[ast.expr_context]) -> list
 def _list_bound_names(source: str) -> list[str]:
     """Return every variable that a cell assigns, including in loops and nested blocks."""
     try:
-        return _list_variable_names(ast.parse(source), ast.Store)
+        return list_variable_names(ast.parse(source), ast.Store)
     except SyntaxError:
         return []
 
