@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 from fixtures.counted_loads import WATCH_S, watch_until_written
@@ -10,16 +11,36 @@ from fixtures.optional_programs import needs
 
 import labkit
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.waiting import wait_until
 from labkit.experiments.managed_failover import findings, tables
 from labkit.ha.managers.fault_types import ManagedFault
-from labkit.ha.managers.managed_cluster import ManagedClusterSpec
+from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
+from labkit.ha.managers.repmgr.cluster import RepmgrCluster
 from labkit.ha.managers.repmgr.manager import RepmgrManager
 from labkit.ha.managers.role_monitor import RoleMonitor
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results.schema import ManagedFailoverBlock
+
+
+def inject_fault_between_checks(cluster: RepmgrCluster, fault: ManagedFault, primary: Node):
+    """Inject the fault while the replica's repmgrd sleeps.
+
+    In each check, repmgrd pings the primary, and then queries it without a timeout. A partition that begins between
+    the two blocks repmgrd until TCP gives up, after 15 minutes or more, so no failover follows.
+    """
+    (replica,) = cluster.replicas()
+    repmgrd = cluster.agents[replica.name].process()
+    wait_channel = Path(f"/proc/{repmgrd.pid}/wchan")
+    wait_until(lambda: "nanosleep" not in wait_channel.read_text(), 60, "a check to begin", interval_s=0.001)
+    wait_until(lambda: "nanosleep" in wait_channel.read_text(), 60, "the check to end", interval_s=0.001)
+    repmgrd.suspend()
+    try:
+        return ManagedCluster.inject_fault(cluster, fault, primary)
+    finally:
+        repmgrd.resume()
 
 
 @needs("repmgr")
@@ -30,6 +51,7 @@ def test_partitioned_primary_without_fencing_causes_split_brain(
     asked = {"manager": "repmgr", "faults": "primary-cut-off", "modes": "async", "cluster": "divided"}
     times = {"before_s": 0.5, "return_s": 2, "lifetime_s": 1, "writers": 6, "think_s": 0.1, "replicas": 1}
     watch_until_written(monkeypatch, lambda: provider.find("divided"), primaries=2)
+    monkeypatch.setattr(RepmgrCluster, "inject_fault", inject_fault_between_checks)
     run = labkit.managed_failover(labkit.ManagedFailover.build(asked | times | {"watch_s": WATCH_S}))
     (block,) = run.blocks_of(ManagedFailoverBlock)
     assert (run.status, block.verdict, block.false_failover, block.by_itself) == ("complete", "false", True, False)
