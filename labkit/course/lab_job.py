@@ -108,8 +108,8 @@ class LabJob:
         if key not in self._setup_by_cluster:  # a rerun after a failover must still show the servers at the start
             self._setup_by_cluster[key] = lab_report.describe_setup(cluster)
         parameters = {**(facts or {}), **self._labelled_parameters}
-        if parameters.pop(memory_limit.LABEL, None):
-            parameters |= memory_limit.describe_limit(cluster)
+        if parameters.pop(memory_limit.LABEL, None):  # The table has the limit that Docker reports.
+            memory_limit.warn_if_ignored(cluster)
         kernel_page.mark_conditions_shown()
         display_outputs([lab_report.build_conditions(cluster, parameters, self._setup_by_cluster[key])])
 

@@ -11,9 +11,11 @@ from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS
 from labkit.analysis.summaries.html import render_inline_code
-from labkit.analysis.summaries.run_warnings import group_warnings
+from labkit.analysis.summaries.run_conditions import describe_limits, describe_virtual_machine
+from labkit.analysis.summaries.run_warnings import group_warnings, make_condition_key
 from labkit.clusters import host_info
 from labkit.clusters.cluster import Cluster
+from labkit.kit.measuring.container_limits import read_container_limits
 from labkit.results.schema.answer import PAUSED_REPLAY_TAG, STALE_REPLICA_TAG
 from labkit.results.store import Run
 
@@ -57,11 +59,16 @@ def describe_setup(cluster: Cluster) -> dict[str, str]:
 def build_conditions(
     cluster: Cluster, parameters: Mapping[str, object], setup: Mapping[str, str] | None = None
 ) -> CellOutput:
-    """Render a table of `setup`, by default the cluster's current one, and of `parameters`, given by their labels."""
-    facts = dict(setup or describe_setup(cluster))
+    """Render a table of `setup`, by default the cluster's current one, its limits, and the labelled `parameters`."""
+    limits = describe_limits(read_container_limits(cluster), [node.name for node in cluster.nodes])
+    keys = {label: make_condition_key(label, value) for label, value in limits.items()}
+    facts = dict(setup or describe_setup(cluster)) | limits
     facts |= {label: _format_parameter(value) for label, value in parameters.items()}
     header = tag("tr", tag("th", "condition", style=_LEFT), tag("th", "value", style=_LEFT))
-    rows = [tag("tr", [tag("td", text, style=_LEFT) for text in fact]) for fact in facts.items()]
+    rows = [
+        tag("tr", [tag("td", text, style=_LEFT) for text in (label, value)], data_warning=keys.get(label))
+        for label, value in facts.items()
+    ]
     text = "\n".join(f"{label}: {value}" for label, value in facts.items())
     return CellOutput({"text/html": str(tag("table", tag("thead", header), tag("tbody", rows))), "text/plain": text})
 
@@ -70,7 +77,7 @@ def _describe_machine(provider: str) -> dict[str, str]:
     """Describe labkit's machine, and Docker's if its size differs, as that of a virtual machine does."""
     host = host_info.describe_host()
     size = _format_size(host.cores, host.memory_bytes)
-    facts = {"machine": f"{size}; {host.cpu}; {host.os}"}
+    facts = {"machine": f"{size}; {host.cpu}; {host.os}", **describe_virtual_machine(host)}
     if provider in CONTAINER_PROVIDERS:
         from labkit.clusters.providers.docker.engine import Engine  # imported late: the package docker is optional
 

@@ -10,6 +10,7 @@ from labkit._internal.progress import print_notice
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.docker import container_limits
 from labkit.errors import LabkitError
+from labkit.kit.measuring.container_limits import read_container_limits
 
 LABEL = "memory limit per server"
 _BUFFERS_SHARE = 0.2
@@ -43,20 +44,10 @@ def find_problem(node_memory: str, provider: str, users: int, connections: int) 
     return None
 
 
-def describe_limit(cluster: Cluster) -> dict[str, str]:
-    """Return the row of "What ran" with the limit that Docker reports. Without one, print why there is no row."""
-    if limit_bytes := _read_limit_bytes(cluster):
-        return {LABEL: f"{limit_bytes / MIB:,.0f} MiB"}
-    print_notice("`node_memory` has no effect: this copy of the lab does not pass it to `labkit.up`.", stderr=True)
-    return {}
-
-
-def _read_limit_bytes(cluster: Cluster) -> int:
-    if cluster.provider != "docker":
-        return 0
-    from labkit.clusters.providers.docker.engine import Engine  # imported late: the package docker is optional
-
-    return int(Engine().container(cluster.name, cluster.nodes[0].name).attrs["HostConfig"].get("Memory") or 0)
+def warn_if_ignored(cluster: Cluster) -> None:
+    """Print a notice if the servers have no memory limit, although `node_memory` is set."""
+    if not any(limits.memory_bytes for limits in read_container_limits(cluster).values()):
+        print_notice("`node_memory` has no effect: this copy of the lab does not pass it to `labkit.up`.", stderr=True)
 
 
 def _estimate_needed_mib(users: int, connections: int) -> int:

@@ -9,7 +9,7 @@ import pandas as pd
 from labkit.analysis.charts import Chart
 from labkit.analysis.frames import disturbed_blocks, node_outages, search_hit_ratio, unaccounted
 from labkit.analysis.frames.saturation_rules import describe_saturated_container
-from labkit.analysis.summaries import audit_summary, caveats, paired_changes, plain_text
+from labkit.analysis.summaries import audit_summary, caveats, paired_changes, plain_text, run_conditions
 from labkit.analysis.summaries.missing_metrics import warn_about_missing_metrics
 from labkit.analysis.summaries.stale_replicas import warn_about_stale_replicas
 from labkit.results.checkers import completeness, server_settings
@@ -95,6 +95,7 @@ def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answ
             *caveats.warn_about_overcounted_disk_writes(run),
         ],
         "settings": server_settings.describe_decisive_settings(run),
+        "conditions": run_conditions.describe_conditions(run),
         "notes": [*answer.notes, *search_hit_ratio.describe_hit_ratio(run)],
     }
     return Answer.model_validate(answer.model_dump() | updates)

@@ -146,9 +146,11 @@ def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False
     rows = [row for row in _list_rows(comparison.groups, brief=brief) if row.node not in idle]
     table = _build_table(rows)
     warnings = {f"{warning.runs}: {warning.text}": warning.key for warning in comparison.list_warnings()}
-    table.attrs["warning_keys"] = warnings
+    conditions = comparison.describe_recorded_conditions()
+    table.attrs["warning_keys"] = warnings | {note: key for note, key in conditions.items() if key}
     table.attrs["notes"] = [
         *warnings,
+        *conditions,
         *comparison.describe_differing_conditions(),
         *comparison.describe_unused_runs(),
         *_describe_baseline(comparison.groups),

@@ -36,7 +36,7 @@ _LATEX_GAP_CHARS = 3
 class TableWithNotes(UntruncatedTable):
     """A table that is displayed in one part per workload, followed by `attrs["notes"]`.
 
-    `attrs["warning_keys"]` maps each note that is a run's warning to its `SharedWarning.key`.
+    `attrs["warning_keys"]` maps each note that is a run's warning or limit to its key; see `SharedWarning`.
     """
 
     @property

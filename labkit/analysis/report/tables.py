@@ -37,6 +37,7 @@ from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, inter
 from labkit.analysis.statistics.bottleneck import UNKNOWN as UNKNOWN_LIMIT
 from labkit.analysis.statistics.bottleneck import bottleneck as find_bottleneck
 from labkit.analysis.statistics.compare import RunGroup
+from labkit.analysis.summaries.run_conditions import describe_virtual_machine
 from labkit.results.checkers import completeness, server_settings
 from labkit.results.store import Run
 
@@ -382,6 +383,7 @@ def _collect_run_conditions(run: Run) -> dict[str, str]:
         "when": record.epoch.utc,
         "host": host
         and f"{format_quantity(host.cores, 'core')} ({host.cpu}), {format_gib(host.memory_bytes)}, {host.os}",
+        **describe_virtual_machine(host),
         "PostgreSQL": record.postgresql and record.postgresql.version,
         "labkit": f"{version}, commit {git.commit[:10]}{' + changes' if git.dirty else ''}" if git else version,
         "servers": f"{servers}, {record.provider}",

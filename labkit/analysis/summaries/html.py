@@ -11,7 +11,7 @@ from labkit.analysis.charts import Chart, with_style_sheet
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.formatting import describe_validity_problems
-from labkit.results.schema.answer import Answer, FollowUp
+from labkit.results.schema.answer import Answer, FollowUp, list_setup_lines
 
 _LONG_HEADING_CHARS = 160  # a longer heading gets a smaller font
 
@@ -43,8 +43,8 @@ def render_warnings(answer: Answer) -> list[Markup]:
 
 
 def render_settings(answer: Answer) -> Markup:
-    """Render the server settings of a summary as one paragraph; empty if it has none."""
-    return tag("p", tag("small", answer.settings_line)) if answer.settings else Markup()
+    """Render the conditions and the server settings of a summary, a paragraph for each that it has."""
+    return Markup().join(tag("p", tag("small", line)) for line in list_setup_lines(answer))
 
 
 def _render_conclusion(answer: Answer) -> list[str]:
@@ -64,7 +64,7 @@ def build_summary_output(answer: Answer) -> CellOutput:
         *(tag("strong", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)),
         tag("span", _render_conclusion(answer), style="font-size:1.25em"),
         *(render_inline_code(f"{warning}.") for warning in answer.leading_warnings),
-        tag("span", answer.settings_line, style="font-size:smaller") if answer.settings else "",
+        *(tag("span", line, style="font-size:smaller") for line in list_setup_lines(answer)),
     )
 
 

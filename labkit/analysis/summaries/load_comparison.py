@@ -16,7 +16,7 @@ from labkit.analysis.frames import load_groups
 from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.load_groups import LoadGroup, RunsByTitle, TitledList
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.summaries.run_warnings import SharedWarning, group_warnings
+from labkit.analysis.summaries.run_warnings import SharedWarning, group_conditions, group_warnings
 from labkit.results import run_labels
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
@@ -95,13 +95,21 @@ class LoadComparison:
         return [run for titled in self._lists for run in titled.runs]
 
     def list_warnings(self) -> list[SharedWarning]:
-        """List each warning of the runs once. A run is named by its title and its position in that title's list."""
+        """List each warning of the runs once."""
+        return group_warnings(self._name_runs())
+
+    def describe_recorded_conditions(self) -> dict[str, str | None]:
+        """Return the notes of `group_conditions`, such as one on a memory limit."""
+        return group_conditions(self._name_runs())
+
+    def _name_runs(self) -> dict[str, Run]:
+        """Name each run by its title and its position in that title's list."""
         named: dict[str, Run] = {}
         for titled in self._lists:
             for position, run in enumerate(titled.runs, 1):
                 name = f"“{titled.title}”, run {position}" if len(titled.runs) > 1 else f"“{titled.title}”"
                 named[name if titled.title and name not in named else run.id] = run
-        return group_warnings(named)
+        return named
 
     def describe_differing_conditions(self) -> list[str]:
         """Describe each difference in users, rate or connections, and runs that are pooled although they differ."""

@@ -14,7 +14,7 @@ from labkit.analysis.formatting import (
     format_row_interval,
 )
 from labkit.analysis.summaries.line_wrapping import TERMINAL_WIDTH, truncate, wrap_lines
-from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
+from labkit.results.schema.answer import Answer, FollowUp, KeyFigure, list_setup_lines
 
 _TRACK_WIDTHS = (21, 16, 11)  # A confidence interval is drawn at the largest of these widths that fits.
 _SCALE_HEADER = "less │ more"
@@ -65,7 +65,7 @@ def render_summary(
     most += spare
     if len(lines := [*head, *rows_and_note, *warning]) <= most:
         return "\n".join(lines)
-    ending = [truncate(answer.settings_line, width), *warning] if answer.settings else warning
+    ending = [*(truncate(line, width) for line in list_setup_lines(answer)), *warning]
     if len(head) + len(rows) + len(ending) <= most:
         return "\n".join([*head, *rows, *ending])
     header_lines = len(rows) - len(answer.rows)
@@ -91,7 +91,7 @@ def render_full_summary(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style
 
 
 def _wrap_settings(answer: Answer, width: int) -> list[str]:
-    return wrap_lines(answer.settings_line, width, "  ") if answer.settings else []
+    return [wrapped for line in list_setup_lines(answer) for wrapped in wrap_lines(line, width, "  ")]
 
 
 def _format_validity_problems(problems: Sequence[str], width: int) -> list[str]:

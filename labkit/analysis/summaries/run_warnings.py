@@ -1,4 +1,4 @@
-"""The warnings of several runs, each once, with the runs that it concerns."""
+"""The warnings and conditions of several runs, each once, with the runs that it concerns."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from labkit._internal.number_formatting import format_min_to_max, format_percent
 from labkit.analysis.formatting import describe_validity_problems
 from labkit.analysis.frames.host_cpu import describe_disturbed_turns, summarize_cpu_interference
 from labkit.analysis.summaries.caveats import SHARED_CPU_TAG
+from labkit.analysis.summaries.run_conditions import CONCURRENT_LOAD, describe_conditions
+from labkit.results.schema.answer import format_condition
 from labkit.results.store import Run
 
 _MAX_LISTED_RUNS = 3
@@ -33,6 +35,31 @@ def group_warnings(runs: Mapping[str, Run]) -> list[SharedWarning]:
         for warning in _list_warnings(run, list(runs.values())):
             names_by_warning.setdefault(warning, []).append(name)
     return [SharedWarning(key, _name_runs(names, len(runs)), text) for (key, text), names in names_by_warning.items()]
+
+
+def group_conditions(runs: Mapping[str, Run]) -> dict[str, str | None]:
+    """Return a note on each condition, which names the runs unless all have it.
+
+    The value is the key by which a hand-in shows the note once; None if the note concerns only these runs.
+    """
+    names_by_condition: dict[tuple[str, str], list[str]] = {}
+    for name, run in runs.items():
+        for condition in describe_conditions(run).items():
+            names_by_condition.setdefault(condition, []).append(name)
+    notes: dict[str, str | None] = {}
+    for (label, value), names in names_by_condition.items():
+        if len(names) < len(runs):
+            notes[f"{label.capitalize()} in {'; '.join(names)}: {value}."] = None
+        else:
+            notes[format_condition(label, value)] = (
+                None if label == CONCURRENT_LOAD else make_condition_key(label, value)
+            )
+    return notes
+
+
+def make_condition_key(label: str, value: str) -> str:
+    """Return the key that a condition has both in a lab's table "What ran" and in a table's notes."""
+    return _with_key(format_condition(label, value))[0]
 
 
 def _name_runs(names: Sequence[str], total: int) -> str:

@@ -14,12 +14,13 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.capacity_checks import resolve_nodes_per_arm
+from labkit.kit.measuring.concurrent_loads import ConcurrentLoadTracker
 from labkit.kit.measuring.live_display import open_live_view
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_all_metrics
 from labkit.kit.measuring.run_setup import run_on_cluster_with_generators
 from labkit.kit.parameters.load_parameters import ReadLoadParameters, WorkloadOrScriptParameters
 from labkit.loadgen import dataset
-from labkit.loadgen.generator.block_runner import BlockRunner
+from labkit.loadgen.generator.block_runner import BlockRunner, ScheduledBlock, TargetProvider
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
@@ -29,6 +30,7 @@ from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.metrics.sampler import Sampler
 from labkit.results.checkers import server_settings
 from labkit.results.checkers.arm_comparisons import list_comparisons
+from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
 
 CATCHUP_TIMEOUT_S = 60.0
@@ -47,11 +49,16 @@ class PreparedLoad(BlockRunner):
     """The pids of the load generators. Generators that start later are appended."""
     on_start: Callable[[int], None] | None = None
     """Called for each block with the time at which its warm-up ends and measuring begins, in monotonic nanoseconds."""
+    concurrent_loads: ConcurrentLoadTracker | None = None
 
     @property
     def script_workload(self) -> ScriptWorkload | None:
         """The user's scripts, or None for a built-in workload."""
         return next((load for load in self.workloads.values() if isinstance(load, ScriptWorkload)), None)
+
+    def run_block(self, planned: ScheduledBlock[TargetProvider]) -> LoadBlock:
+        with self.concurrent_loads.track_block(planned.cell) if self.concurrent_loads else contextlib.nullcontext():
+            return super().run_block(planned)
 
     def on_block_start(self, from_ns: int, to_ns: int) -> None:
         self.sampler.align_to_block(from_ns, to_ns)
@@ -152,7 +159,8 @@ def start_measurement(
     run.update(configured=config_snapshot.read_configurations(running), load_writes=writes)
     _record_replay_pauses(run, cluster, serving)
     pids = list(generators.pids)
-    with sample_all_metrics(run, cluster, p.sample_interval_s, pids, extra_sources) as sampler:
+    concurrent_loads = ConcurrentLoadTracker(run, cluster.nodes)
+    with concurrent_loads, sample_all_metrics(run, cluster, p.sample_interval_s, pids, extra_sources) as sampler:
         if not pids:  # the generators were still starting
             generators.wait_ready()
             pids += generators.pids
@@ -170,6 +178,7 @@ def start_measurement(
                 workloads=loads,
                 sampler=sampler,
                 sampled_pids=pids,
+                concurrent_loads=concurrent_loads,
             )
     _record_replay_pauses(run, cluster, serving)
     run.update(comparisons=list_comparisons(run.experiment, run.blocks))

@@ -44,6 +44,7 @@ from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.kit import up_down
 from labkit.kit.measuring import cluster_for_run, notebook_runs
 from labkit.kit.measuring.capacity_checks import check_resource_limits
+from labkit.kit.measuring.container_limits import read_container_limits
 from labkit.kit.measuring.metrics_sampling import read_network_delay_setting
 from labkit.kit.measuring.run_lookup import open_recorded_run as open_recorded_run
 from labkit.kit.parameters.server_parameters import ClusterParameters, ServerParameters
@@ -299,6 +300,8 @@ def _record_cluster(run: Run, p: ServerParameters, cluster: Cluster) -> None:
             for node in cluster.nodes
         ],
     )
+    if limits := read_container_limits(cluster):
+        run.update(container_limits=limits)
 
 
 def _mention_stopped_nodes(error: LabkitError, run: Run, cluster: Cluster) -> None:

@@ -110,6 +110,7 @@ class Answer(StoredModel):
         next: follow-up questions with their answers.
         notes: further details that the tables do not show, as sentences.
         settings: the server settings that decide the result, such as fsync, with their values during the run.
+        conditions: the memory limits, cpusets and concurrent loads of the run, by label.
     """
 
     question: str
@@ -124,12 +125,13 @@ class Answer(StoredModel):
     notes: tuple[str, ...] = ()  # further details that the tables do not show, as sentences
     problems: tuple[str, ...] = ()
     settings: dict[str, str] = {}
+    conditions: dict[str, str] = {}
 
     def __str__(self) -> str:
         lines = [f"{self.question}  ({self.setup})" if self.setup else self.question, self.heading]
         lines += [f"Not valid: {problem}." for problem in self.problems]
         lines += [f"! {warning}." for warning in self.leading_warnings]
-        return "\n".join(filter(None, [*lines, self.settings_line]))
+        return "\n".join(filter(None, [*lines, *list_setup_lines(self)]))
 
     @property
     def heading(self) -> str:
@@ -159,3 +161,14 @@ class Answer(StoredModel):
     def short_warning(self) -> str:
         """The short warning that the list of runs shows next to the run's conclusion."""
         return "not valid" if self.problems else self.doubts[0].tag if self.doubts else ""
+
+
+def format_condition(label: str, value: str) -> str:
+    """Return a condition as a sentence, such as "Memory limit: 192 MiB for each node."."""
+    return f"{label.capitalize()}: {value}."
+
+
+def list_setup_lines(answer: Answer) -> list[str]:
+    """Return a line with a summary's conditions and one with its settings, each only if it has any."""
+    conditions = " ".join(format_condition(label, value) for label, value in answer.conditions.items())
+    return [line for line in (conditions, answer.settings_line) if line]

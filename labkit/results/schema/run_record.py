@@ -235,6 +235,21 @@ class ContainerExit(StoredModel):
     restarted: bool  # whether it started again during the run
 
 
+class ContainerLimits(StoredModel):
+    """A container's limits at the start of a run. Its CPU quota can change, and so is among the samples."""
+
+    memory_bytes: int | None = None
+    cpuset: list[int] = []  # the numbers of the cores that it may use; empty if it may use all
+
+
+class ConcurrentLoad(StoredModel):
+    """Another load that the same process sent to the same cluster during a run's measurement."""
+
+    workload: str
+    target: str  # the arm of that load
+    is_partial: bool  # whether it overlapped under 90 % of the measured time
+
+
 class AppendOnlyFileDigest(StoredModel):
     """The length and digest of the complete lines of an append-only file, at the time of recording."""
 
@@ -272,6 +287,8 @@ class RunRecord(StoredModel, Generic[B]):
     nodes: list[ServerRoleAndSettings] = []
     containers: list[str] = []  # the sampled containers of a Compose project, other than the nodes
     container_exits: list[ContainerExit] = []
+    container_limits: dict[str, ContainerLimits] = {}  # only the nodes and containers that have a limit
+    concurrent_loads: list[ConcurrentLoad] = []
     setting_changes: list[SettingChange] = []
     load_writes: bool | None = None  # whether the workload of the load blocks writes; None: not recorded
     configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
@@ -327,6 +344,8 @@ class UpdatableRunFields(TypedDict, total=False):
     nodes: Sequence[ServerRoleAndSettings]
     containers: Sequence[str]
     container_exits: Sequence[ContainerExit]
+    container_limits: Mapping[str, ContainerLimits]
+    concurrent_loads: Sequence[ConcurrentLoad]
     setting_changes: Sequence[SettingChange]
     load_writes: bool
     configured: Mapping[str, ServerConfiguration]

@@ -75,5 +75,5 @@ def test_finding_gives_the_disk_reads_of_a_table_that_exceeds_the_limit(cluster)
     assert [float(figure) for figure in figures.groups()] == pytest.approx([before, after], abs=0.25 * before)
     assert after < before / 3
     assert "cached" not in finding
-    assert memory_limit.describe_limit(cluster) == {memory_limit.LABEL: "128 MiB"}
+    assert run.answer.conditions == {"memory limit": "128 MiB for each node"}
     assert [node.sql("SHOW shared_buffers").iloc[0, 0] for node in cluster.nodes] == ["25MB", "25MB"]

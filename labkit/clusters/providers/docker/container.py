@@ -21,6 +21,7 @@ from labkit.clusters.providers.docker.engine_kernel import EngineKernel
 from labkit.clusters.providers.docker.sidecar_image import find_sidecar_image
 from labkit.clusters.providers.docker.task_reader import ContainerTaskReader
 from labkit.errors import ClusterError, WaitTimeout
+from labkit.results.schema.run_record import ContainerLimits
 
 VOLUME_MOUNT_POINT = "/var/lib/postgresql"
 DATA_DIRECTORY = f"{VOLUME_MOUNT_POINT}/labkit"
@@ -67,6 +68,14 @@ class ContainerControl:
             sent_s, stamp, received_s = time.time(), self._engine.client.info()["SystemTime"], time.time()
         engine_s = dt.datetime.fromisoformat(stamp).timestamp()
         return 0.0 if sent_s <= engine_s <= received_s else engine_s - (sent_s + received_s) / 2
+
+    def read_limits(self) -> ContainerLimits:
+        """Return the container's memory limit, and its cpuset unless that has all cores. Raises ClusterError."""
+        host_config = self.container().attrs["HostConfig"]
+        cpuset = container_limits.parse_cpuset(host_config.get("CpusetCpus") or "")
+        if cpuset and len(cpuset) >= self._engine.read_capacity().cpus:
+            cpuset = []
+        return ContainerLimits(memory_bytes=host_config.get("Memory") or None, cpuset=cpuset)
 
     def find_separate_kernel(self) -> KernelReader | None:
         """Return a reader of the engine's kernel; None if labkit runs on it too, as in a container or under WSL2."""

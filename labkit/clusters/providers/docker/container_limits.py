@@ -58,6 +58,15 @@ def parse_cpu_limit(host_config: Mapping[str, Any]) -> float:
     return int(host_config.get("NanoCpus") or 0) / 1e9
 
 
+def parse_cpuset(text: str) -> list[int]:
+    """Return the numbers of the cores in a cpuset such as `0-2,5`."""
+    cores = set[int]()
+    for part in text.replace(",", " ").split():
+        first, _, last = part.partition("-")
+        cores.update(range(int(first), int(last or first) + 1))
+    return sorted(cores)
+
+
 def has_cpu_limit(host_config: Mapping[str, Any], cpus: float) -> bool:
     """Return whether a container's HostConfig allows `cpus` CPUs, apart from rounding to whole microseconds."""
     return math.isclose(parse_cpu_limit(host_config), cpus, rel_tol=1e-3)
