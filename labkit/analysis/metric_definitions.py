@@ -75,6 +75,8 @@ COUNTER_RATES = {
     "cpu_idle_seconds_total": ("cpu_idle_cores", 1.0),
     "cpu_stolen_seconds_total": ("cpu_stolen_cores", 1.0),
     "throttled_seconds_total": ("throttled_percent", 100.0),
+    "quota_periods_total": ("quota_periods_per_s", 1.0),
+    "throttled_periods_total": ("throttled_periods_per_s", 1.0),
     "read_bytes_total": ("read_bytes_per_s", 1.0),
     "written_bytes_total": ("written_bytes_per_s", 1.0),
     "received_bytes_total": ("received_bytes_per_s", 1.0),

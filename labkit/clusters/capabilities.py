@@ -37,6 +37,7 @@ class ResourceUsage:
         throttled_s: time spent waiting because of the CPU limit.
         cpu_limit: CPUs that the node may use; all of the machine's if it has no limit.
         read_at_ns: time of the reading, on the monotonic clock; None means just now.
+        quota_periods, throttled_periods: the periods of a container's CPU quota in which it ran, and was throttled.
     """
 
     cpu_s: float | None = None
@@ -49,6 +50,8 @@ class ResourceUsage:
     throttled_s: float | None = None
     cpu_limit: float | None = None
     read_at_ns: int | None = None
+    quota_periods: int | None = None
+    throttled_periods: int | None = None
 
 
 @dataclass(frozen=True)

@@ -83,6 +83,8 @@ USAGE_METRICS = {
     "throttled_s": "throttled_seconds_total",
     "cpu_limit": "cpu_limit_cores",
 }
+_PERIOD_METRICS = {"quota_periods": "quota_periods_total", "throttled_periods": "throttled_periods_total"}
+"""Only a container with a CPU quota has these counters, so their absence needs no reason."""
 DISK_METRICS = ("data_directory_bytes",)
 LAG_METRICS = ("lag_bytes", "lag_s")
 
@@ -105,7 +107,7 @@ class ResourceUsageProbe(Probe):
             usage = await asyncio.to_thread(self._on_demand.read_fresh_resource_usage)
         else:
             usage = self._control.read_resource_usage()
-        values = ((metric, getattr(usage, name)) for name, metric in USAGE_METRICS.items())
+        values = ((metric, getattr(usage, name)) for name, metric in (USAGE_METRICS | _PERIOD_METRICS).items())
         readings: list[Reading] = [(self.node, metric, float(value)) for metric, value in values if value is not None]
         return readings if usage.read_at_ns is None else TimestampedReadings(readings, usage.read_at_ns)
 

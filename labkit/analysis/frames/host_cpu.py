@@ -117,9 +117,20 @@ def summarize_cpu_interference(run: Run) -> tuple[int, int, HostCpu] | None:
     return (len(disturbed), len(blocks), compute_average_usage(disturbed)) if disturbed else None
 
 
+def is_mostly_stolen(usage: HostCpu) -> bool:
+    """Return whether the hypervisor took more CPU than other programs did, so that closing them would help little."""
+    return (usage.stolen or 0) > (usage.others or 0)
+
+
+def was_disturbed_by_programs(run: Run) -> bool:
+    """Return whether a run was disturbed, and mainly by programs that the user could close."""
+    summary = summarize_cpu_interference(run)
+    return summary is not None and not is_mostly_stolen(summary[2])
+
+
 def describe_external_cpu(usage: HostCpu) -> str:
     """Return a phrase such as "Other programs used 30 % of the CPU"."""
-    culprit = "Other virtual machines" if (usage.stolen or 0) > (usage.others or 0) else "Other programs"
+    culprit = "Other virtual machines" if is_mostly_stolen(usage) else "Other programs"
     return f"{culprit} used {format_percent(usage.external_cores / usage.cores)} of the CPU"
 
 

@@ -20,10 +20,27 @@ from labkit.results.schema import SEPARATE_TURNS, HostCpu, LoadBlock
 from labkit.results.store import Run
 
 DOCKER_PROXY = "docker-proxy"
+_MAX_IDLE_PERCENT = 5.0  # of a core; health checks and sampling cost less
 _METRICS = [
     *("cpu_percent", "cpu_percent_of_limit", "throttled_percent", "node_load"),
-    *("received_bytes_per_s", "sent_bytes_per_s"),
+    *("received_bytes_per_s", "sent_bytes_per_s", "quota_periods_per_s", "throttled_periods_per_s"),
 ]
+
+
+@dataclass(frozen=True)
+class CpusetUsage:
+    """The use of one cpuset by all containers that are confined to it.
+
+    Attributes:
+        busy_members: those of the containers that were not idle, the busiest first.
+        percent: their CPU use, where 100 is all of `cores`.
+        tasks: their mean number of runnable tasks; 0 if it was not measured.
+    """
+
+    cores: int
+    busy_members: list[str]
+    percent: float
+    tasks: float
 
 
 @dataclass(frozen=True)
@@ -67,6 +84,29 @@ class LoadUsage:
         # A block's first sample may still have the previous block's limit. A limit counts only if it always applied.
         sampled = filter_rows(self.samples, metric="cpu_limit_cores").groupby("node", observed=True)["value"].max()
         return {str(name): float(limit) for name, limit in (dict(sampled) | planned).items() if limit < cores}
+
+    @property
+    def throttled_shares(self) -> pd.Series[float]:
+        """The share of the CPU quota's periods in which each row of `means` was throttled; NaN if unknown.
+
+        A container's throttled time is no substitute, because the kernel sums it over all CPUs. An embedded server is
+        suspended as a whole, so the share of the time is used for it.
+        """
+        if self.run.record.provider == "embedded":
+            return self.means["throttled_percent"] / 100
+        return self.means["throttled_periods_per_s"] / self.means["quota_periods_per_s"]
+
+    @cached_property
+    def cpusets(self) -> dict[str, CpusetUsage]:
+        """The use of the cpuset of each node or container that has one. Its `percent` is NaN without samples."""
+        pinned = {name: set(limit.cpuset) for name, limit in self.run.record.container_limits.items() if limit.cpuset}
+        usages = {}
+        for name, cores in pinned.items():
+            members = self.means.reindex([other for other in pinned if pinned[other] <= cores])
+            used = members["cpu_percent"].sort_values(ascending=False)
+            busy, percent = list(used.index[used > _MAX_IDLE_PERCENT]), used.sum(min_count=1) / len(cores)
+            usages[name] = CpusetUsage(len(cores), busy, percent, members["node_load"].sum())
+        return usages
 
     @property
     def is_generator_on_machine(self) -> bool:

@@ -24,7 +24,7 @@ from labkit.results.schema import TURN_LEAD_OUT_NS, LoadBlock
 from labkit.results.schema.events import ProbeFailed
 from labkit.results.store import Run
 
-_CPU_LIMIT_METRICS = ("cpu_limit_cores", "throttled_percent")
+_CPU_LIMIT_METRICS = ("cpu_limit_cores", "throttled_percent", "quota_periods_per_s", "throttled_periods_per_s")
 _SAMPLE_COLUMNS = ("t_ns", "node", "metric", "value")
 _MIN_SAMPLES_PER_BLOCK = 20  # Downsampling keeps at least this many samples of each block.
 # A sample taken after a block's end may still be used, if it is late by at most this fraction of the block's duration.

@@ -20,11 +20,11 @@ from labkit._internal.number_formatting import (
     join_with_and,
 )
 from labkit.analysis.frames import node_outages, request_stats, wait_events
-from labkit.analysis.frames.host_cpu import describe_disturbed_turns
+from labkit.analysis.frames.host_cpu import describe_disturbed_turns, is_mostly_stolen
 from labkit.analysis.frames.load_groups import RunsByTitle
-from labkit.analysis.frames.load_usage import DOCKER_PROXY, LoadUsage, list_load_usages, list_titled_usages
+from labkit.analysis.frames.load_usage import DOCKER_PROXY, CpusetUsage, LoadUsage, list_load_usages, list_titled_usages
 from labkit.analysis.frames.measured_blocks import has_only_samples, list_bottleneck_test_blocks
-from labkit.analysis.frames.observed_facts import list_facts, list_run_facts
+from labkit.analysis.frames.observed_facts import ObservedFact, list_facts, list_run_facts
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
 from labkit.results.checkers import offered_load
@@ -35,7 +35,7 @@ Kind = Literal["offered load", "quota", "generator", "one core", "machine", "con
 OTHER_PROGRAMS = "others"
 
 _NEARLY_ALL = 0.9
-_NEAR_LIMIT_PERCENT, _MIN_THROTTLED_PERCENT = 70.0, 25.0
+_NEAR_LIMIT_PERCENT, _MIN_THROTTLED_SHARE = 70.0, 0.25
 _MAX_STRANDED_IDLE_SHARE = 0.2
 _ONE_TASK = 0.9, 1.5
 """The load of a process that never sleeps. Its helper threads add a little."""
@@ -70,6 +70,9 @@ class Saturation:
         evidence: a clause with the figure that shows the limit, or the reason why it is unknown.
         is_proven: whether an experiment or the load's own definition shows the limit, rather than utilization.
         cores: the machine's cores, for the kind "machine"; 0 if they are those of Docker's virtual machine.
+        consumer: `node` in words, for the kind "machine".
+        is_cpuset: whether a limit of the kind "quota" is a cpuset.
+        failure_causes: the observed facts that explain the failed requests. The kind is then "unknown".
     """
 
     kind: Kind
@@ -78,6 +81,9 @@ class Saturation:
     node: str = ""
     is_proven: bool = False
     cores: int = 0
+    consumer: str = ""
+    is_cpuset: bool = False
+    failure_causes: tuple[ObservedFact, ...] = ()
 
     @property
     def text(self) -> str:
@@ -117,7 +123,7 @@ def _describe_with_facts(load: LoadUsage, limit: Saturation) -> str:
     facts = list_facts(load.run, load.blocks)
     phrases = [*(fact.phrase for fact in facts), describe_disturbed_turns(load.run, load.blocks)]
     sentences = [f"{phrase}." for phrase in phrases if phrase]
-    return " ".join(sentences if any(fact.explains_failures for fact in facts) else [*sentences, limit.text])
+    return " ".join(sentences if limit.failure_causes else [*sentences, limit.text])
 
 
 def find_saturations(run: Run, arm: str) -> dict[str, Saturation]:
@@ -128,7 +134,7 @@ def find_saturations(run: Run, arm: str) -> dict[str, Saturation]:
 
 def describe_saturated_container(run: Run) -> str:
     """Return the sentence of `saturation` if a container, such as the backend, limited a load and no node did."""
-    if not run.record.containers or list_run_facts(run):  # In a summary, this sentence would precede the facts.
+    if not run.record.containers or any(fact.explains_failures for fact in list_run_facts(run)):
         return ""
     limits = map(find_saturation, list_load_usages(run))
     return next((limit.text for limit in limits if limit.node in run.record.containers), "")
@@ -143,16 +149,21 @@ def find_saturation(load: LoadUsage) -> Saturation:
     """Apply the rules to one load."""
     if not load.blocks:
         return _unknown(f"the trials of {load.run.experiment} are not a steady load")
-    if down := node_outages.describe_down_nodes(load.run, [node for block in load.blocks for node in block.nodes]):
-        return _unknown(down)
-    if any(fact.explains_failures for fact in list_facts(load.run, load.blocks)):
-        return _unknown("too many requests failed")
+    if failure := _find_observed_failure(load):
+        return failure
     found = next(filter(None, (rule(load) for rule in _RULES)), None) or _unknown(_explain_unknown(load))
     # Failed requests cost the servers nothing and keep the generator busy. A saturated backend often causes them.
     is_cause_of_errors = found.kind == "quota" or found.node in load.run.record.containers
     if offered_load.has_too_many_errors(load.blocks) and not is_cause_of_errors:
         return _unknown("too many requests failed")
     return _prefer_experiment(load, found)
+
+
+def _find_observed_failure(load: LoadUsage) -> Saturation | None:
+    """Return an unknown limit if a serving node was down, or if an observed fact explains the failed requests."""
+    down = node_outages.describe_down_nodes(load.run, [node for block in load.blocks for node in block.nodes])
+    causes = tuple(fact for fact in list_facts(load.run, load.blocks) if fact.explains_failures)
+    return replace(_unknown(down or "too many requests failed"), failure_causes=causes) if down or causes else None
 
 
 def _unknown(reason: str) -> Saturation:
@@ -167,7 +178,7 @@ def _prefer_experiment(load: LoadUsage, found: Saturation) -> Saturation:
         return found
     for row in iter_rows(filter_rows(bottleneck.bottleneck(load.run), workload=load.workload, arm=load.arm)):
         if kind := _PROVEN_KINDS.get(row.limit):
-            if kind == found.kind != "unknown":
+            if kind == found.kind != "unknown" and not found.is_cpuset:
                 return replace(found, evidence=row.reason, is_proven=True)
             return Saturation(kind, bottleneck.BOTTLENECK_DESCRIPTIONS[row.limit], row.reason, is_proven=True)
     return found
@@ -185,7 +196,7 @@ def _used_cpu_quota(load: LoadUsage) -> Saturation | None:
     candidates = pd.concat([load.means[load.means.index.isin(load.nodes)], _select_serving_containers(load)])
     limited = candidates[candidates.index.isin(load.quotas)]
     # A server with bursts of work is throttled before its mean CPU use reaches the limit.
-    used, is_throttled = limited["cpu_percent_of_limit"], limited["throttled_percent"] >= _MIN_THROTTLED_PERCENT
+    used, is_throttled = limited["cpu_percent_of_limit"], load.throttled_shares[limited.index] >= _MIN_THROTTLED_SHARE
     at_limit = used[(used >= 100 * _NEARLY_ALL) | (is_throttled & (used > _NEAR_LIMIT_PERCENT))]
     if at_limit.empty:
         return None
@@ -194,6 +205,31 @@ def _used_cpu_quota(load: LoadUsage) -> Saturation | None:
     amounts = {name: "all" if at_limit[name] >= 99.5 else f"{at_limit[name]:.0f} %" for name in names}
     shares = (f"{name} used {amount} of its {load.quotas[name]:g} CPU" for name, amount in amounts.items())
     return Saturation("quota", f"the CPU quota of {join_with_and(names)}", join_with_and(shares), names[0])
+
+
+def _filled_cpuset(load: LoadUsage) -> Saturation | None:
+    full = {name: usage for name, usage in load.cpusets.items() if name in usage.busy_members and _is_full(usage)}
+    if not full:
+        return None
+    serving = {*load.nodes, *_select_serving_containers(load).index}
+    names = [str(name) for name in load.means["cpu_percent"][list(full)].nlargest(len(full)).index if name in serving]
+    if not names:
+        return None
+    shares = dict.fromkeys(_describe_cpuset_use(full[name]) for name in sorted(names))
+    resource = f"the {'cpusets' if len(shares) > 1 else 'cpuset'} of {join_with_and(sorted(names))}"
+    return Saturation("quota", resource, ", and ".join(shares), names[0], is_cpuset=True)
+
+
+def _is_full(cpuset: CpusetUsage) -> bool:
+    """Return whether a cpuset was full. Unpinned programs can take a part of its cores, for which tasks then queue."""
+    has_queue = cpuset.tasks >= cpuset.cores + 1
+    return cpuset.percent >= 100 * _NEARLY_ALL or (has_queue and cpuset.percent > _NEAR_LIMIT_PERCENT)
+
+
+def _describe_cpuset_use(cpuset: CpusetUsage) -> str:
+    cores = f"{'their' if len(cpuset.busy_members) > 1 else 'its'} {format_quantity(cpuset.cores, 'core')}"
+    queue = f", with {cpuset.tasks:.1f} tasks runnable on average" if cpuset.percent < 100 * _NEARLY_ALL else ""
+    return f"{join_with_and(cpuset.busy_members)} used {min(cpuset.percent, 100):.0f} % of {cores}{queue}"
 
 
 def _kept_generator_busy(load: LoadUsage) -> Saturation | None:
@@ -233,12 +269,21 @@ def _filled_machine(load: LoadUsage) -> Saturation | None:
     if load.is_generator_on_machine:
         used |= {GENERATOR: cpu.generator, LAB: cpu.lab or 0.0, SERVICE: cpu.service or 0.0}
     largest = max(used, key=used.__getitem__)
-    share = f"{_CONSUMER_NAMES.get(largest, largest)} used the most, {format_two_significant_digits(used[largest])}"
+    consumer = _name_consumer(load, largest)
+    share = f"{consumer} used the most, {format_two_significant_digits(used[largest])}"
     evidence = f"{format_percent(1 - cpu.idle / cpu.cores)} of the CPU was busy, and {share} cores"
     cores = format_quantity(cpu.cores, "core")
     if not load.is_generator_on_machine:
-        return Saturation("machine", f"the {cores} of Docker's virtual machine", evidence, largest)
-    return Saturation("machine", f"the machine's {cores}", evidence, largest, cores=cpu.cores)
+        return Saturation("machine", f"the {cores} of Docker's virtual machine", evidence, largest, consumer=consumer)
+    return Saturation("machine", f"the machine's {cores}", evidence, largest, cores=cpu.cores, consumer=consumer)
+
+
+def _name_consumer(load: LoadUsage, name: str) -> str:
+    if name == OTHER_PROGRAMS and load.cpu and is_mostly_stolen(load.cpu):
+        return "other virtual machines"
+    if name == LAB and load.run.record.concurrent_loads:  # Their generators are children of this process.
+        return "labkit, with the generator of the concurrent load,"
+    return _CONSUMER_NAMES.get(name, name)
 
 
 def _kept_connections_busy(load: LoadUsage) -> Saturation | None:
@@ -246,8 +291,7 @@ def _kept_connections_busy(load: LoadUsage) -> Saturation | None:
     if not is_direct or load.cpu is None or _is_machine_full(load) or not _has_servers_cpu(load):
         return None
     busy = load.average(lambda block: block.pool_busy_fraction)
-    # A throttled server or a slow generator keeps the connections busy too.
-    if not busy >= _NEARLY_ALL or _list_doubtful_quotas(load) or _is_generator_doubtful(load):
+    if not busy >= _NEARLY_ALL or _may_lack_cpu(load):
         return None
     connections, users = sum(load.blocks[0].connections.values()), load.blocks[0].vus
     pool = format_quantity(connections, "connection")
@@ -260,6 +304,7 @@ def _kept_connections_busy(load: LoadUsage) -> Saturation | None:
 _RULES: tuple[Callable[[LoadUsage], Saturation | None], ...] = (
     _served_offered_load,
     _used_cpu_quota,
+    _filled_cpuset,
     _kept_generator_busy,
     _filled_one_core,
     _filled_machine,
@@ -274,6 +319,8 @@ def _explain_unknown(load: LoadUsage) -> str:
         return "the servers' CPU use was not measured"
     if doubtful := _list_doubtful_quotas(load):
         return f"the samples do not show whether {join_with_and(doubtful)} reached the CPU quota"
+    if doubtful := _list_doubtful_cpusets(load):
+        return f"the samples do not show whether the cpuset of {join_with_and(doubtful)} was full"
     if _is_generator_doubtful(load):
         percent = load.average(lambda block: block.generator_cpu_percent)
         return f"the load generator used {percent:.0f} % of its core, and its idle time was not recorded"
@@ -295,6 +342,11 @@ def _is_machine_full(load: LoadUsage) -> bool:
     return load.cpu.is_saturated or (is_nearly_full and waited_for_core and load.is_generator_on_machine)
 
 
+def _may_lack_cpu(load: LoadUsage) -> bool:
+    """Return whether a limited server or a slow generator may be the reason why the connections were busy."""
+    return bool(_list_doubtful_quotas(load) or _list_doubtful_cpusets(load)) or _is_generator_doubtful(load)
+
+
 def _is_generator_doubtful(load: LoadUsage) -> bool:
     """Return whether a generator may have been saturated below full CPU use, which only its idle time would show."""
     has_idle_time = not math.isnan(load.average(lambda block: block.generator_idle_fraction))
@@ -306,6 +358,12 @@ def _list_doubtful_quotas(load: LoadUsage) -> list[str]:
     used = load.means["cpu_percent_of_limit"]
     limited = [node for node in load.blocks[0].nodes if node in load.quotas]
     return [node for node in limited if not used.get(node, math.nan) <= _NEAR_LIMIT_PERCENT]
+
+
+def _list_doubtful_cpusets(load: LoadUsage) -> list[str]:
+    """List the serving nodes whose cpuset was nearly full, had a task for each core, or was not sampled."""
+    pinned = {node: usage for node, usage in load.cpusets.items() if node in load.blocks[0].nodes}
+    return [node for node, use in pinned.items() if use.tasks >= use.cores or not use.percent <= _NEAR_LIMIT_PERCENT]
 
 
 def _has_servers_cpu(load: LoadUsage) -> bool:

@@ -30,6 +30,10 @@ class ReadLimits:
     def is_labkit_a_limit(self) -> bool:
         return any(limit.kind == "generator" for limit in self._limits.values())
 
+    @property
+    def has_failure_cause(self) -> bool:
+        return any(limit.failure_causes for limit in self._limits.values())
+
     def build_outputs(self, notes: Sequence[str] = ()) -> list[CellOutput]:
         """Render a sentence for each load, the `notes`, and the bars of CPU use."""
         items = [
@@ -54,8 +58,16 @@ class ReadLimits:
         ]
         return [*request_costs.describe_costs(self._facts), *advice]
 
+    def _describe_failure_causes(self) -> list[str]:
+        """State the facts that explain failed requests: the first of each type, because the warnings have them all."""
+        sentences: dict[str, str] = {}
+        for (query, step), limit in self._limits.items():
+            for fact in limit.failure_causes:
+                sentences.setdefault(fact.tag, f"{fact.phrase} ({query}, {step} the move).")
+        return list(sentences.values())
+
     def summarize(self) -> str:
-        """Name the limits in one sentence, with the queries that scan a large table."""
+        """Name the limits in one sentence, with the queries that scan a large table, after any cause of failures."""
         by_limit = group_by(self._limits, lambda key: _name_limit(self._limits[key]))
         clauses = [f"{limit}{self._name_loads(keys)}" for limit, keys in by_limit.items() if limit]
         parts = [f"The limit was probably {', and '.join(clauses)}"] if clauses else []
@@ -63,7 +75,7 @@ class ReadLimits:
             reason = f": {self._limits[unknown[0]].evidence}" if not clauses else ""
             parts.append(f"{'it' if clauses else 'The limit'} is unknown{self._name_loads(unknown)}{reason}")
         parts += [f"{query} scans a large table" for query in request_costs.list_scanning_queries(self._facts)]
-        return "; ".join(parts) + "."
+        return " ".join([*self._describe_failure_causes(), "; ".join(parts) + "."])
 
     def _name_loads(self, keys: Sequence[tuple[str, str]]) -> str:
         """Return words such as " for get-user" or " before the move"; empty if `keys` are all loads."""
@@ -82,7 +94,7 @@ class ReadLimits:
 def _name_limit(limit: Saturation) -> str:
     """Name a limit without its figures, so that loads with the same limit get the same words; "" if it is unknown."""
     if limit.kind == "machine" and limit.node == OTHER_PROGRAMS:
-        return f"{limit.resource} (busy with other programs)"
+        return f"{limit.resource} (busy with {limit.consumer})"
     return limit.resource
 
 
@@ -92,6 +104,8 @@ def _suggest_remedy(limit: Saturation, usage: LoadUsage, *, scans_table: bool) -
     if scans_table and is_node and limit.resource:
         return "an index that the query can use"
     match limit.kind:
+        case "quota" if limit.is_cpuset:
+            return f"more cores in {limit.resource}"
         case "quota":
             return "more replicas, or a higher quota" if is_node else f"a higher CPU limit for {limit.node}"
         case "one core":

@@ -99,6 +99,8 @@ def read_cgroup(control: ContainerServer) -> dict[str, float]:
     return {
         "cpu_s": values["usage_usec"] / 1e6 if is_v2 else values["usage_ns"] / 1e9,
         "throttled_s": values["throttled_usec"] / 1e6 if is_v2 else values["throttled_time"] / 1e9,
+        "quota_periods": values["nr_periods"],
+        "throttled_periods": values["nr_throttled"],
         "memory_bytes": values["anon" if is_v2 else "rss"] + values["shmem"],
         "cached_bytes": values["file" if is_v2 else "cache"] - values["shmem"],
     }

@@ -65,6 +65,8 @@ def parse_usage(
         throttled_s=throttling["throttled_time"] / 1e9 if reports_throttling else None,
         cpu_limit=cpu_limit,
         read_at_ns=read_at_ns,
+        quota_periods=throttling.get("periods") or None,
+        throttled_periods=throttling.get("throttled_periods") if throttling.get("periods") else None,
     )
 
 
