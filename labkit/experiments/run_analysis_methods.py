@@ -30,7 +30,7 @@ from labkit.experiments import catalogue, notebook_results
 from labkit.results import layout
 from labkit.results.checkers import completeness
 from labkit.results.schema import BuiltinFailoverBlock, LoadBlock, ManagedFailoverBlock
-from labkit.results.schema.answer import Answer
+from labkit.results.schema.answer import Answer, list_setup_lines
 from labkit.results.schema.base import TruthyVerdictString
 from labkit.results.store import SAMPLE_PHRASE, Run
 
@@ -94,7 +94,7 @@ def format_as_text(run: Run) -> str:
     """Return the text for `print(run)`: its name, conclusion, main warnings and settings, and why it did not pass."""
     try:
         answer = build_answer(run)
-        lines = [answer.heading, *(f"! {warning}." for warning in answer.leading_warnings), answer.settings_line]
+        lines = [answer.heading, *(f"! {warning}." for warning in answer.leading_warnings), *list_setup_lines(answer)]
     except LabkitError:  # the reason is appended by `explain_failure` below
         lines = ["The run has no summary."]
     if run.is_sample:

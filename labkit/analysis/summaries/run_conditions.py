@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from labkit._internal.number_formatting import MIB, join_with_and
+from labkit.analysis.formatting import format_arm_with_article
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.results.schema.run_record import ContainerLimits, Host
 from labkit.results.store import Run
@@ -21,7 +22,7 @@ def describe_conditions(run: Run) -> dict[str, str]:
     """Describe the limits and the concurrent loads that a run has recorded."""
     conditions = describe_limits(run.record.container_limits, [node.name for node in run.record.nodes])
     loads = dict.fromkeys(
-        f"{load.workload} on {load.target}{' (part of the time)' if load.is_partial else ''}"
+        f"{load.workload} on {format_arm_with_article(load.target)}{' (part of the time)' if load.is_partial else ''}"
         for load in run.record.concurrent_loads
     )
     return conditions | ({CONCURRENT_LOAD: "; ".join(loads)} if loads else {})
