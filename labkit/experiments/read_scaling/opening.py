@@ -97,7 +97,7 @@ def describe_throughput(run: Run, rows: Sequence[KeyFigure], limits: Mapping[str
     verdicts, details = {row.verdict for row in rows}, _describe_changes_by_verdict(rows)
     if "higher" in verdicts:
         result = "The replicas raised throughput" if len(verdicts) == 1 else "The replicas raised throughput in part"
-        cause = "probably because each server has its own CPU quota" if get_main_comparison_cpu_limit(run) else ""
+        cause = "probably because each server has its own CPU quota" if _reached_quota(run, limits) else ""
     elif any(map(paired_changes.is_too_uncertain, rows)):
         has_known_limit = any(limit.resource for limit in limits.values())
         unclear = f"The effect is unclear, as throughput varied too much: it {details}."
@@ -107,6 +107,11 @@ def describe_throughput(run: Run, rows: Sequence[KeyFigure], limits: Mapping[str
     if cause:
         return [f"{result}, {cause}: throughput {details}."]
     return list(filter(None, [f"{result}: it {details}.", _describe_each_limit(limits)]))
+
+
+def _reached_quota(run: Run, limits: Mapping[str, Saturation]) -> bool:
+    """Return whether each node had a CPU quota, and the primary used it up with every workload."""
+    return bool(get_main_comparison_cpu_limit(run)) and {limit.kind for limit in limits.values()} == {"quota"}
 
 
 def _describe_lack_of_gain(verdicts: set[ChangeVerdict]) -> str:

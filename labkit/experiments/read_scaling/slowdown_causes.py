@@ -183,8 +183,7 @@ def _describe_inconclusive(run: Run, *, replicas_lost: bool) -> str:
         return f"Inconclusive. {describe_missing_explain(skipped[0])}"
     direction = "slower" if replicas_lost else "faster"
     replica = explained[0].measured.replica.node
-    sentence = f"Inconclusive. Run alone under EXPLAIN, no statement is {direction} on {replica}."
-    return sentence if replicas_lost else f"{sentence} More servers may have shared the work."
+    return f"Inconclusive. Run alone under EXPLAIN, no statement is {direction} on {replica}."
 
 
 def describe_missing_explain(event: ExplainSkipped) -> str:

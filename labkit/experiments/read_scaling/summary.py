@@ -209,7 +209,9 @@ def _build_original_report_notes(run: Run, pair: ArmComparison) -> list[str]:
 
 
 def _warn_of_cpu_limit(run: Run) -> list[Caveat]:
-    """Warn if the nodes were limited to less than one core throughout the run, which overstates the replicas' gain."""
+    """Warn if the nodes were limited to less than one core throughout the run, which can overstate a gain."""
     cpus = opening.get_main_comparison_cpu_limit(run)
-    phrase = "Gains are overstated: nodes had a CPU limit, and the primary had more connections than each replica"
-    return [Caveat(phrase=f"{phrase}; use cpu-budget", tag="CPU limit")] if cpus and cpus < 1 else []
+    if not cpus or cpus >= 1:
+        return []
+    phrase = f"Each node was limited to {cpus:g} CPU; to compare such nodes with equal connections each, use cpu-budget"
+    return [Caveat(phrase=phrase, tag="CPU limit")]

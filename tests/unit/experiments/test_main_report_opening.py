@@ -98,7 +98,7 @@ def test_opening_gives_each_rows_verdict_and_says_whether_throughput_rose_and_wh
             None,
             "the bottleneck was the number of connections",
         ),
-        ({}, "higher", 1.0, "each server has its own CPU quota"),
+        ({"host_cpu": a_host_cpu()}, "higher", 1.0, "does not show why"),  # no node reached its quota
     ],
 )
 def test_opening_names_only_a_cause_that_the_run_shows(make_run, recipe, verdict, node_cpus, cause):
