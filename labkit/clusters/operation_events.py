@@ -31,7 +31,18 @@ class EffectTime:
     is_marked: bool = False
 
 
+@dataclass(frozen=True)
+class FailedOperation:
+    """An operation on the cluster of `node` that took effect at `from_ns` and raised at `to_ns` (monotonic)."""
+
+    node: Node
+    targets: tuple[str, ...]
+    from_ns: int
+    to_ns: int
+
+
 _open_effect_times = ContextVar[tuple[EffectTime, ...]]("open_effect_times", default=())
+_failure_collectors: dict[int, list[FailedOperation]] = {}
 
 
 @contextlib.contextmanager
@@ -67,6 +78,28 @@ def listen_for_operations(nodes: Iterable[Node], listener: OperationListener) ->
 
 
 @contextlib.contextmanager
+def collect_failed_operations() -> Iterator[list[FailedOperation]]:
+    """Yield a list that receives this process's failed operations, which listeners are not told about."""
+    failures: list[FailedOperation] = []
+    _failure_collectors[id(failures)] = failures
+    try:
+        yield failures
+    finally:
+        del _failure_collectors[id(failures)]
+
+
+@contextlib.contextmanager
+def _report_failure(node: Node, targets: tuple[str, ...], effect: EffectTime) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        if effect.is_marked:
+            for failures in list(_failure_collectors.values()):
+                failures.append(FailedOperation(node, targets, effect.at_ns, time.monotonic_ns()))
+        raise
+
+
+@contextlib.contextmanager
 def announce_operation(node: Node, verb: str, /, *targets: str, **arguments: str | None) -> Iterator[None]:
     """Report an operation to the listeners of `node` once the with-block has succeeded.
 
@@ -75,7 +108,7 @@ def announce_operation(node: Node, verb: str, /, *targets: str, **arguments: str
     operation = OperationFields(verb, targets, arguments)
     token = _is_nested.set(True)
     try:
-        with time_effect() as effect:
+        with time_effect() as effect, _report_failure(node, targets, effect):
             yield
     finally:
         _is_nested.reset(token)

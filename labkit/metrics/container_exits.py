@@ -5,24 +5,42 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 
+from labkit.clusters.operation_events import FailedOperation, collect_failed_operations
 from labkit.clusters.providers.docker.container import ContainerControl
 from labkit.clusters.providers.docker.container_events import ContainerEvent, ContainerEventWatcher
 from labkit.results.schema.run_record import ContainerExit
 from labkit.results.store import Run
 
 _MAX_OOM_DELAY_NS = 2_000_000_000  # An earlier OOM kill hit a child process, which the container survived.
+_MAX_EXIT_DELAY_NS = 2_000_000_000  # An interrupted operation does not wait for the exit.
 
 
 @contextlib.contextmanager
 def record_container_exits(run: Run, controls: Mapping[str, object]) -> Iterator[None]:
-    """Store the exits of the named containers during the with-block in the run."""
+    """Store the exits of the named containers during the with-block in the run.
+
+    Omit those that a failed operation caused: a run has no event for such an operation, so they would look unplanned.
+    """
     containers = {name: control for name, control in controls.items() if isinstance(control, ContainerControl)}
     watcher = ContainerEventWatcher(containers)
-    try:
-        yield
-    finally:
-        if exits := sorted(_find_exits(watcher.stop(), run.epoch_ns), key=lambda each: each.at_ns):
-            run.update(container_exits=[*run.record.container_exits, *exits])
+    with collect_failed_operations() as failures:
+        try:
+            yield
+        finally:
+            exits = sorted(_find_exits(watcher.stop(), run.epoch_ns), key=lambda each: each.at_ns)
+            for failure in failures:
+                exits = [each for each in exits if not _has_caused(failure, each, containers[each.name], run.epoch_ns)]
+            if exits:
+                run.update(container_exits=[*run.record.container_exits, *exits])
+
+
+def _has_caused(operation: FailedOperation, exited: ContainerExit, container: ContainerControl, epoch_ns: int) -> bool:
+    """Return whether a container exited during an operation on it, or was stopped during one on its whole cluster."""
+    control = operation.node.control
+    is_same_cluster = isinstance(control, ContainerControl) and control.cluster == container.cluster
+    is_target = exited.name in operation.targets if operation.targets else exited.signalled
+    is_in_time = operation.from_ns <= epoch_ns + exited.at_ns <= operation.to_ns + _MAX_EXIT_DELAY_NS
+    return is_same_cluster and is_target and is_in_time and not exited.out_of_memory
 
 
 def _find_exits(events: Sequence[ContainerEvent], epoch_ns: int) -> Iterator[ContainerExit]:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from labkit._internal.number_formatting import format_quantity, join_with_and
 from labkit.analysis.frames import request_stats, run_time_axis
-from labkit.analysis.frames.operation_effects import RECONNECT_NS, list_operation_effects
+from labkit.analysis.frames.operation_effects import RECONNECT_NS, OperationEffect, list_operation_effects
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.frames.utilisation_and_validity import find_error_rate_problems
@@ -33,6 +33,8 @@ _POSITION = re.compile(r" at character \d+$")
 _NO_CONNECTION_SLOT = re.compile("too many clients|connection slots are reserved")
 _CANCELLATION = re.compile("due to user request|connection to client lost|canceling autovacuum task")
 """Errors that fail no request. The first two follow when a client has given up."""
+# A node's errors while its upstream is down, such as `could not receive data from WAL stream`.
+_BROKEN_REPLICATION = re.compile(r"(to|the) (primary|publisher)\b|WAL stream|walreceiver|replication slot|timeline")
 
 
 class ObservedFact(NamedTuple):
@@ -199,10 +201,16 @@ def _read_unexpected_errors(run: Run) -> tuple[list[_LoggedError], set[str]]:
     errors = []
     for record in (record for record in records if record.get("level") in ("ERROR", "FATAL", "PANIC")):
         message = _POSITION.sub("", record["message"].partition("\n")[0])
-        follows_fault = any(fault.from_ns <= record["t_ns"] <= fault.to_ns + RECONNECT_NS for fault in faults)
-        if not follows_fault and not _CANCELLATION.search(message):
-            errors.append(_LoggedError(record["t_ns"], record["node"], message))
+        error = _LoggedError(record["t_ns"], record["node"], message)
+        if not any(_follows_fault(error, fault) for fault in faults) and not _CANCELLATION.search(message):
+            errors.append(error)
     return errors, {record["node"] for record in records if "problem" in record}
+
+
+def _follows_fault(error: _LoggedError, fault: OperationEffect) -> bool:
+    """Return whether a fault accounts for an error: any of the stopped nodes, or one of another node's replication."""
+    is_affected = error.node in fault.nodes or bool(_BROKEN_REPLICATION.search(error.message))
+    return is_affected and fault.from_ns <= error.t_ns <= fault.to_ns + RECONNECT_NS
 
 
 def _shorten_message(message: str) -> str:

@@ -13,9 +13,11 @@ from bs4 import BeautifulSoup
 
 import labkit
 from labkit.analysis.frames.observed_facts import list_run_facts
+from labkit.clusters.node_log import read_raw_tail
 from labkit.clusters.system.local_ports import find_free_ports
 from labkit.clusters.waiting import wait_until
 from labkit.course.own_stack.failed_requests import find_overload
+from labkit.results.schema.answer import CONTAINER_EXIT_TAG
 from tests.fixtures.compose_stacks import AWKWARD, READY_S, running
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("observed-facts")]
@@ -164,6 +166,42 @@ def test_errors_of_a_server_that_labkit_stops_are_no_fact(project):
     assert "FATAL" in set(load.run.log()["level"])
     assert [each.name for each in load.run.record.container_exits] == ["db-master"]
     assert not list_run_facts(load.run)
+
+
+@pytest.mark.needs("docker")
+def test_exit_in_an_operation_that_then_fails_is_no_fact(project, api, monkeypatch):
+    stack = labkit.compose(project.name)
+    primary = stack.primary()
+    stop = primary.control.stop
+
+    def stop_and_fail(*arguments):
+        stop(*arguments)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(primary.control, "stop", stop_and_fail)
+    with labkit.background_load(stack, api.get("/"), vus=1) as load:
+        with pytest.raises(KeyboardInterrupt):
+            primary.stop()
+        project.compose("stop", "--timeout=0", "backend")
+    primary.start()
+    exits = [fact.phrase for fact in list_run_facts(load.run) if fact.tag == CONTAINER_EXIT_TAG]
+    assert ["backend" in phrase for phrase in exits] == [True], exits
+
+
+def test_kill_hides_no_unrelated_error_of_another_node():
+    def count_logged(text):
+        return read_raw_tail(replica, 1000).count(text)
+
+    with labkit.cluster(replicas=1) as cluster:
+        (replica,) = cluster.replicas()
+        replica.configure({"wal_retrieve_retry_interval": "20ms"})  # Failed reconnections outnumber the load's errors.
+        query = "SELECT 1 / (count(*) + (NOT pg_is_in_recovery())::int) FROM pg_stat_wal_receiver"
+        with labkit.background_load(cluster, query, on=replica, vus=1, think_s=0.2, setup="none") as load:
+            cluster.primary().kill()
+            wait_until(lambda: count_logged("division by zero") > 2, READY_S, "failed requests")
+            wait_until(lambda: count_logged("could not connect") > 10, READY_S, "failed reconnections")
+    (fact,) = list_run_facts(load.run)
+    assert re.search("division by zero.* on pg2", fact.phrase)
 
 
 @pytest.mark.needs("ip")
