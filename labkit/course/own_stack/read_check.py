@@ -29,6 +29,7 @@ SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0)::float8, coalesce(sum(
 FROM pg_stat_user_tables"""
 _WINDOW_S, _PAUSE_S = 1.1, 0.02
 _COUNT_S = 3.0
+_MAX_BACKGROUND_SHARE = 0.05
 _IDLE_REPORT_S = 10.5  # PGSTAT_IDLE_INTERVAL, and a margin. No view shows whether a session has unreported counts.
 _AGREEING_WINDOWS, _MAX_WINDOWS = 3, 11
 _MAX_ROW_SPREAD = 4  # A window misses the rows that its sessions have not reported yet.
@@ -37,19 +38,22 @@ _MIN_SCANS = 0.4  # per request; below 1, because a window's last scans are repo
 
 def find_serving_nodes(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataFrame:
     """Send each request alone. Return its scans per request on the `primary` and the `replicas`, and `served_by`."""
-    return _estimate_requests(stack, requests).drop(columns=[SCANNED_ROWS, SESSIONS, LATENCY_S])
+    return measure_requests(stack, requests).drop(columns=[SCANNED_ROWS, SESSIONS, LATENCY_S])
 
 
-def measure_requests(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataFrame:
-    """Return the table of `find_serving_nodes`, with each request's scanned rows, new sessions and latency.
+def add_row_counts(stack: Cluster, requests: Sequence[ApiRequest], estimates: pd.DataFrame) -> pd.DataFrame:
+    """Return the table of `measure_requests`, with each large estimate of `scanned_rows` replaced by a count.
 
-    A large estimate of `scanned_rows` is replaced by a count. `counted_rows` has that count too, and is otherwise 0.
+    `counted_rows` has that count too, unless other clients' scans make it uncertain, and is otherwise 0.
     """
-    table = _estimate_requests(stack, requests).assign(**{COUNTED_ROWS: 0.0})
+    table = estimates.assign(**{COUNTED_ROWS: 0.0})
     for request in requests:
         if table[SCANNED_ROWS][request.name] >= MIN_SCANNED_ROWS:
-            print_notice(f"Counting the rows that {request.name} scans, which takes about 25 s.")
-            table.loc[request.name, [SCANNED_ROWS, COUNTED_ROWS]] = _count_scanned_rows(stack, request)
+            print_notice(f"Counting the rows that {request.name} scans, which takes about 35 s.")
+            rows, background_rows = _count_scanned_rows(stack, request)
+            table.loc[request.name, SCANNED_ROWS] = rows
+            if background_rows <= _MAX_BACKGROUND_SHARE * rows:
+                table.loc[request.name, COUNTED_ROWS] = rows
     return table
 
 
@@ -61,20 +65,28 @@ def _open_sessions(stack: Cluster) -> Iterator[_Sessions]:
         yield {name: [sessions.enter_context(node.session()) for node in nodes[name]] for name in nodes}
 
 
-def _count_scanned_rows(stack: Cluster, request: ApiRequest) -> int:
-    """Return the increase of seq_tup_read per request, between two moments at which all sessions have reported."""
-    time.sleep(_IDLE_REPORT_S)
-    with _open_sessions(stack) as groups:
-        background_per_s = _measure_window(groups)[0][SCANNED_ROWS]
-        first, start = _read_counters(groups)[SCANNED_ROWS], time.monotonic()
-        sent = _repeat_request(request, _COUNT_S)
-    time.sleep(_IDLE_REPORT_S)
-    with _open_sessions(stack) as groups:
-        rows = _read_counters(groups)[SCANNED_ROWS] - first - background_per_s * (time.monotonic() - start)
-    return max(0, round(rows / sent))
+def _count_scanned_rows(stack: Cluster, request: ApiRequest) -> tuple[int, float]:
+    """Return the increase of seq_tup_read per request: the request's own, and that of other clients.
+
+    The other clients are measured for nearly as long as the requests, because their scans may be periodic.
+    """
+    first, start = _read_rows_after_pause(stack)
+    sent = _repeat_request(request, _COUNT_S)
+    last, end = _read_rows_after_pause(stack)
+    idle, idle_end = _read_rows_after_pause(stack)
+    background = (idle - last) * (end - start) / (idle_end - end)
+    return max(0, round((last - first - background) / sent)), background / sent
 
 
-def _estimate_requests(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataFrame:
+def _read_rows_after_pause(stack: Cluster) -> tuple[float, float]:
+    """Wait until all idle sessions have reported. Return the sum of seq_tup_read, and the monotonic time."""
+    time.sleep(_IDLE_REPORT_S)
+    with _open_sessions(stack) as groups:
+        return _read_counters(groups)[SCANNED_ROWS], time.monotonic()
+
+
+def measure_requests(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataFrame:
+    """Return the table of `find_serving_nodes`, with each request's estimated rows, new sessions and latency."""
     with _open_sessions(stack) as groups:
         background = _measure_window(groups)[0]
         for _ in range(_AGREEING_WINDOWS - 1):

@@ -41,7 +41,7 @@ _MORE_CONNECTIONS_RATIO, _MORE_CONNECTIONS_COUNT = 1.4, 3  # A pool that grows o
 def store_load_facts(run: Run, facts: Mapping[str, Any]) -> None:
     """Add to run.json what a load test does not record: `rows`, `indexes`, `requests` and `login_ns`.
 
-    The facts in `read_check.COSTS` have each query's figure of `read_check.measure_requests`.
+    The facts in `read_check.COSTS` have each query's figure of `read_check.add_row_counts`.
     """
     fields: Any = {_FACTS_FIELD: dict(facts)}
     run.update(**fields)

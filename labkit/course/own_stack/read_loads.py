@@ -129,8 +129,6 @@ class ReadLoads(LabProject):
     def check_reads(self, stack: Cluster, requests: Sequence[ApiRequest], step: str, *, stop: bool) -> pd.DataFrame:
         """Return the nodes that serve each request. If they are wrong for the step, warn, or `stop` with Declined."""
         target, table = READ_TARGETS[step], read_check.measure_requests(stack, requests)
-        for cost in read_check.COSTS:
-            self._load_facts[cost] = table.pop(cost).to_dict()
         if rows := "".join(
             f"\n  - {row.Index}: {row.served_by} (scans per request: primary {row.primary}, replicas {row.replicas})"
             for row in table[table["served_by"] != target].itertuples()
@@ -141,6 +139,9 @@ class ReadLoads(LabProject):
                 move = f"make the backend read from the {target}, by hand or with {_MOVE_PARAMETERS[step]}"
                 raise Declined(reason, remedy=[make_text_remedy(f"{move}, and run this cell again"), _SKIP_CHECK])
             print_notice(f"Warning: {reason}", in_hand_in=True)
+        table = read_check.add_row_counts(stack, requests, table)
+        for cost in read_check.COSTS:
+            self._load_facts[cost] = table.pop(cost).to_dict()
         return table.rename(columns={group: f"scans per request, {group}" for group in READ_TARGETS.values()})
 
     def _warm_up(self, requests: Sequence[ApiRequest], *, probe: bool) -> None:

@@ -39,7 +39,7 @@ def describe_costs(facts: FactsByStep) -> Iterator[str]:
 
 
 def _describe_counted_rows(rows_by_step: Mapping[str, float]) -> str:
-    """Return the steps' common figure, or both figures; "" for loads of labkit 0.9.0, which have only an estimate."""
+    """Return the steps' common figure, or both figures; "" without a reliable count, as in labkit 0.9.0."""
     figures = dict.fromkeys(format_number(float(rows), 2) for rows in sorted(rows_by_step.values()))
     return f": about {' to '.join(figures)} rows for each request" if figures else ""
 
