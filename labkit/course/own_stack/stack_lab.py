@@ -98,7 +98,7 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
         """Display the finding on the reads and the kills, and a chart of the reads."""
         limits = ReadLimits(reads.pairs[0])
         sentences = [reads.describe_throughput(), reads.describe_primary()]
-        sentences.insert(0 if limits.is_labkit_a_limit else 1, limits.summarize())
+        sentences.insert(0 if limits.has_failure_cause or limits.is_labkit_a_limit else 1, limits.summarize())
         if with_quota := self._open_quota_pair(reads):
             sentences.append(describe_quota_comparison(with_quota))
         sentences.append(self._summarize_losses())

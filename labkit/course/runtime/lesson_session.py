@@ -17,7 +17,7 @@ from labkit.analysis.charts import Chart, with_style_sheet
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
 from labkit.analysis.formatting import describe_validity_problems
-from labkit.analysis.report.run_summary import had_cpu_interference
+from labkit.analysis.frames.host_cpu import was_disturbed_by_programs
 from labkit.analysis.report.template import CellExecutor, NotebookCell, read_template_cells
 from labkit.analysis.summaries.html import (
     add_no_break_spaces,
@@ -412,7 +412,7 @@ class RunDisplay:
         """Explain why the run is inconclusive, and how to get a clearer result."""
         answer = self.run.answer
         sentences = [sample.reason, *(f"{doubt.phrase}." for doubt in answer.doubts if doubt.tag in _NOISE_TAGS)]
-        sentences += ["Close other programs and run it again."] if had_cpu_interference(self.run) else []
+        sentences += ["Close other programs and run it again."] if was_disturbed_by_programs(self.run) else []
         sentences += ["Set `quick = False` for a longer run."] if sample.is_short and not answer.problems else []
         heading = tag("strong", "Your run is inconclusive.") + " A recorded run is shown after it."
         return build_html_output(heading, render_inline_code(" ".join(sentences)))

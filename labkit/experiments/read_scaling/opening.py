@@ -158,7 +158,7 @@ def _name_shared_limit(limits: Mapping[str, Saturation]) -> str:
         return ""
     is_proven = all(limit.is_proven for limit in limits.values())
     if first.kind == "machine" and first.cores:
-        sharing = "the servers and other programs" if first.node == OTHER_PROGRAMS else "all servers"
+        sharing = f"the servers and {first.consumer}" if first.node == OTHER_PROGRAMS else "all servers"
         cores = format_quantity(first.cores, "busy core")
         return f"{'because' if is_proven else 'probably because'} {sharing} share {cores}"
     return f"and the bottleneck was {'' if is_proven else 'probably '}{first.resource}"

@@ -3,12 +3,14 @@
 import dataclasses
 import os
 
+import nbformat
 import pytest
 from bs4 import BeautifulSoup
 
 import labkit
 from labkit.clusters.waiting import wait_until
 from labkit.course import lab_report
+from labkit.course.hand_in.repeated_warnings import remove_repeated_warnings
 from tests.fixtures.compose_stacks import AWKWARD, running
 
 pytestmark = pytest.mark.slow
@@ -29,13 +31,17 @@ def test_limits_match_the_kernels_and_appear_once_on_each_page(tmp_path):
     with running(dataclasses.replace(AWKWARD, replicas=(), decoys=False), tmp_path, edit=edit) as project:
         stack = labkit.compose(project.name)
         run = labkit.load_test(stack, "SELECT count(*) FROM generate_series(1, 50000)", vus=6, duration_s=3)
-        what_ran = lab_report.build_conditions(stack, {}).data["text/plain"]
+        what_ran = lab_report.build_conditions(stack, {}).data
         memory, cores = project.compose("exec", "-T", "db-master", "sh", "-c", f"{CGROUP_MEMORY}; nproc").split()
     (limits,) = run.record.container_limits.values()
     assert (limits.memory_bytes, len(limits.cpuset)) == (int(memory), int(cores))
-    for page in (*list_pages(run), what_ran):
+    for page in (*list_pages(run), what_ran["text/plain"]):
         assert (page.count("300 MiB for db-master"), page.count("core 0 for db-master")) == (1, 1)
     assert "connections" not in set(labkit.frames.saturation(run)["kind"])
+    bundles = dict(what_ran), {"text/html": labkit.tables.side_by_side(run)._repr_html_()}
+    cell = nbformat.v4.new_code_cell(outputs=[nbformat.v4.new_output("display_data", data) for data in bundles])
+    remove_repeated_warnings([cell])
+    assert ["300 MiB" in output.data["text/html"] for output in cell.outputs] == [True, False]
 
 
 def test_only_an_overlapping_load_on_the_same_cluster_is_named(make_cluster):
