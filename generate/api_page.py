@@ -18,6 +18,10 @@ from generate.markdown import format_heading_link
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.containers import ServiceContainer
 from labkit.course.lab_job import LabJob
+from labkit.course.own_stack.discovery.backend_api import BackendApi
+from labkit.course.own_stack.planned_kill import PlannedKill
+from labkit.course.own_stack.read_comparison import ReadComparison
+from labkit.course.own_stack.read_loads import ReadLoad
 from labkit.kit.http_api import ApiRequest, ApiResponse, HttpApi
 
 
@@ -45,6 +49,12 @@ _RUN_STORAGE_MEMBERS = (
     *("open_table_writer", "record_blocks", "record_event", "set_status", "update"),
     *("epoch_ns", "find_damaged_files", "has_table", "iter_table_batches", "notebook_path"),
 )
+_STACK_LAB_MEMBERS = {
+    *("start_example", "find_backend", "count_rows", "check_writes", "check_replicas", "remove_example"),
+    *("plan_loads", "limit_nodes", "open_comparison", "prepare_kill", "describe_failover", "tabulate_losses"),
+    *("show_limits", "show_quota_comparison", "show_warnings", "show_finding"),
+}
+_READ_COMPARISON_MEMBERS = {"runs", "runs_by_step", "get_first_pair", "tabulate_scans"}
 CLASSES = (
     DocumentedClass(labkit.Cluster, "cluster"),
     DocumentedClass(labkit.TemporaryCluster, "cluster", dir(labkit.Cluster)),
@@ -59,6 +69,11 @@ CLASSES = (
     DocumentedClass(labkit.RowAudit, "audit"),
     DocumentedClass(labkit.Run, "run", _RUN_STORAGE_MEMBERS),
     DocumentedClass(LabJob, "job"),
+    DocumentedClass(labkit.StackLab, "lab", set(dir(labkit.StackLab)) - _STACK_LAB_MEMBERS),
+    DocumentedClass(BackendApi, "api", set(dir(BackendApi)) - {"define_writes", "tabulate_reads"}),
+    DocumentedClass(ReadLoad, "load"),
+    DocumentedClass(ReadComparison, "reads", set(dir(ReadComparison)) - _READ_COMPARISON_MEMBERS),
+    DocumentedClass(PlannedKill, "plan"),
     DocumentedClass(labkit.Answer, "answer", set(dir(labkit.Answer)) - {"heading"}),
 )
 _PROPERTY_TYPES = (property, functools.cached_property)
@@ -89,6 +104,8 @@ def _render_class(documented: DocumentedClass) -> list[str]:
     members = {}
     for name in dir(cls):
         member = inspect.getattr_static(cls, name, None)
+        if isinstance(member, staticmethod):
+            member = member.__func__
         is_public = not name.startswith("_") and name not in documented.omitted
         if is_public and (inspect.isfunction(member) or isinstance(member, _PROPERTY_TYPES)):
             inherited = inspect.getattr_static(base, name, None)

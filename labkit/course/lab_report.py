@@ -33,6 +33,13 @@ def build_finding(sentences: Sequence[str], runs: Mapping[str, Run]) -> CellOutp
     return build_html_output(tag("strong", render_inline_code(first)) + " " + render_inline_code(" ".join(others)))
 
 
+def build_finding_list(lines: Mapping[str, str], runs: Mapping[str, Run]) -> CellOutput:
+    """Render a finding with a line for each subject, below any sentence on invalid runs and stale replicas."""
+    items = [tag("li", tag("b", f"{name}."), " ", render_inline_code(text)) for name, text in lines.items() if text]
+    warnings = [tag("strong", sentence) for sentence in name_unreliable_runs(runs)]
+    return build_html_output(*warnings, tag("ul", items))
+
+
 def name_unreliable_runs(runs: Mapping[str, Run]) -> list[str]:
     """Return a sentence that names the runs which are invalid or read from a stale replica; empty if there are none."""
     answers, clauses = {name: run.answer for name, run in runs.items()}, []

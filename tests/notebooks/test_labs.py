@@ -88,7 +88,8 @@ def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     used = {node.id for node in ast.walk(code) if isinstance(node, ast.Name)}
     assert {OWN_STACK: "project", BY_HAND: "rate"}.get(lab, "provider") in declared
     if lab == OWN_STACK:  # `lab.find_backend` reads these from globals()
-        used = used - {"globals"} | {*API_PARAMETERS, "move_reads_back", "check_reads", "allow_overload", "allow_quota"}
+        used = used - {"globals"} | {*API_PARAMETERS, "move_reads", "move_reads_back"}
+        used |= {"check_reads", "allow_overload", "allow_quota"}
         assert max(len(cell.source.splitlines()) for cell in cells) <= 15
     assert declared <= used
     for call in (node for node in ast.walk(code) if isinstance(node, ast.Call)):
@@ -213,7 +214,9 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
     project, notebook = f"lab-4-test-{os.getpid()}", nbformat.read(OWN_STACK, as_version=4)
     for cell in notebook.cells:  # leave alone an example that the developer has running
         cell.source = cell.source.replace("lab-4-example", project)
-    monkeypatch.setenv("USERS", "2000")
+        if "lab.find_backend(" in cell.source:  # the search must cost enough CPU for a quota, on a busy machine too
+            cell.source += "\nstack.primary().sql('DROP INDEX users_names');"
+    monkeypatch.setenv("USERS", "7000")
     (port,) = local_ports.find_free_ports(1, 0, ["backend"])
     sizes = {"vus": 20, "duration_s": 7, "writers": 3, "write_s": 1}  # a CPU figure needs two readings of Docker
     try:
@@ -226,10 +229,9 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
         subprocess.run(down, cwd=labkit.example_stack_folder(), capture_output=True, check=True)
     collected = labkit.collect(tmp_path).query("notebook == 'out.ipynb'")
     with_quota = collected.query("measure == 'requests/s' and series.str.contains('with a quota')")
-    # On a very busy machine, the primary can use so little CPU that the lab declines to limit it.
-    assert len(with_quota) == (0 if "would hardly limit it" in nbformat.writes(executed) else 2)
+    assert len(with_quota) == 2, re.findall("There is no load.*", nbformat.writes(executed))
     assert with_quota["series"].str.contains("CPU each").all()
-    pictures = 7 if len(with_quota) else 6
+    pictures = 7
     assert images_in_exports(executed) == pictures + 1  # the hand-in omits the bars of the first loads
     assert {"get-user, before", "search-users, after", "register, promoted node, ANY 1"} <= set(collected["series"])
     assert collected.query("series == 'register, async'")[["vus", "vus_of_run"]].iloc[0].tolist() == [20, 3]
@@ -244,7 +246,10 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
     finding, conditions, evidence = split_report(report)
     assert "rows in the table users" in conditions
     assert re.search("[Tt]he limit (was|is)", finding)
-    assert ("With a quota of" in finding) == bool(len(with_quota))
+    subjects = re.findall(r"(?m)^- <b>([\w ]+)\.</b>", finding)
+    assert sorted(subjects) == ["Limit", "Lost rows", "Primary", "Quota", "Reads"]
+    assert "With a quota of" in finding
+    assert f"with a quota, after {format_number(with_quota['value'].iloc[1])}" in finding  # the chart
     assert "With all replicas disconnected" in finding
     assert "asynchronous commits went on, and synchronous commits stopped" in finding
     rates = collected.query("measure == 'requests/s'").set_index("series")["value"].map(format_number)
@@ -270,7 +275,7 @@ def list_losses(report):
 def test_lab_4_deletes_nothing_without_consent_and_refuses_a_second_kill(tmp_path):
     notebook = nbformat.read(OWN_STACK, as_version=4)
     notebook.cells = [cell for cell in notebook.cells if "side_by_side(reads" not in cell.source]  # saves time
-    kill, last_kill = (cell.source for cell in notebook.cells if "labkit.audit(" in cell.source)
+    (kill,) = (cell.source for cell in notebook.cells if "labkit.audit(" in cell.source)
     blocked_promotion = f"""
 import pytest
 stack.replicas()[0].sql("SELECT pg_wal_replay_pause()")
@@ -282,19 +287,19 @@ def read_modes():
     return stack.replication_setup().loc[["synchronous_standby_names", "synchronous_commit"]].to_dict()
 
 original_modes = read_modes()
-with pytest.raises(KeyboardInterrupt), lab.loss_experiment(stack, "ANY 1"):
+with pytest.raises(KeyboardInterrupt), lab.prepare_kill(stack, api, "ANY 1"):
     stack.synchronous("ANY", 1)
     raise KeyboardInterrupt
 assert read_modes() == original_modes
 """
     notebook.cells.insert([c.source for c in notebook.cells].index(kill), nbformat.v4.new_code_cell(blocked_promotion))
     checks = f"""
-assert old._read_undo_time() == 0
+survivor = stack.primary()
+assert [node._read_undo_time() for node in stack.nodes] == [0, 0, 0]
 stack = labkit.compose(project)
 with pytest.raises(labkit.ClusterError, match="undo_failover"):
     lab.check_stack(stack)
 exec({kill!r})
-exec({last_kill!r})
 assert stack.primary().name == survivor.name
 assert labkit.StackLab(project, url, mode, allow_undo=False, example="").tabulate_losses().equals(losses)
 """

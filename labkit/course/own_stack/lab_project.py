@@ -43,11 +43,9 @@ class LabProject:
         self._is_example, self._url, self._allow_undo = not project, url or DEFAULT_URL, allow_undo
         self._unfinished_steps: set[str] = set()
         self._evidence: dict[str, list[object]] = {}
-        self._current_mode = ""
         self._omitted_modes: list[str] = []
         self._failover_warning = ""
         self._load_facts: dict[str, Any] = {}
-        self._automatic_users: int | None = None
         self._advised_users: int | None = None
         self._parameters: MutableMapping[str, Any] = {}
 

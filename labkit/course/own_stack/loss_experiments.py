@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 
 import pandas as pd
 
 from labkit._internal import paths
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import disconnection, sql, topology
+from labkit.clusters import disconnection, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose import checks, managers, saved_settings
@@ -19,8 +19,10 @@ from labkit.clusters.providers.compose.project import find_mount
 from labkit.clusters.providers.compose.replication import get_control
 from labkit.course import kill_finding
 from labkit.course.own_stack import failover_evidence
+from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.failed_requests import FIX_REQUESTS
 from labkit.course.own_stack.lab_project import MODES, get_primary_name
+from labkit.course.own_stack.planned_kill import PlannedKill, show_result
 from labkit.course.own_stack.read_loads import ReadLoads
 from labkit.course.provenance.opened_runs import mark_runs_shown
 from labkit.errors import BadInput, ClusterError, Declined, RunNotFound, WaitTimeout
@@ -38,9 +40,6 @@ _SETTINGS_PENDING = (
     "The lab's replication settings are still in place. After a failover, `stack.undo_failover(discard_writes=True)` "
     "restores yours; without one, the lab's next run does."
 )
-_KEPT_STREAMING = (
-    "Warning: {replica} could not be disconnected. It kept streaming, so the modes did not get the same fault."
-)
 NO_LOSS_WARNING = "**Warning: the homework needs an experiment that loses rows.**"
 
 
@@ -49,29 +48,55 @@ class LossExperiments(ReadLoads):
 
     describe_failover = staticmethod(failover_evidence.describe_failover)
 
-    def should_run(self, stack: ComposeCluster, mode: str) -> bool:
-        """Return whether to run a loss experiment. If the lab has finished its kills, show their evidence again."""
-        if mode in self.modes and self.has_finished_kills(stack):
-            self._current_mode = mode
-            self.show(*self._evidence.pop(mode, []))
-            return False
-        return mode in self.modes
+    @contextlib.contextmanager
+    def prepare_kill(self, stack: ComposeCluster, api: BackendApi, mode: str) -> Iterator[PlannedKill | None]:
+        """Yield the `PlannedKill` of one of `modes`. The with-block kills the primary, and audits the rows.
 
-    def show(self, *outputs: object) -> None:
-        """Display a loss experiment's tables and Markdown, and keep them in case its cell is run again."""
-        from IPython.display import display  # the slim distribution has no IPython
+        Afterwards, this undoes the failover if that is allowed, or restarts the primary if nothing was promoted. It
+        then restores the replication settings, and displays the result. If the lab has finished its kills and the old
+        primary is down, it yields None, and displays the stored result.
 
-        self._evidence.setdefault(self._current_mode, []).extend(outputs)
-        display(*outputs)
+        Raises ClusterError before any change if the read loads are unfinished, or if the failover would fail.
+        """
+        from IPython.display import Markdown, display  # the slim distribution has no IPython
+
+        is_stored = self.has_finished_kills(stack)
+        if not is_stored:
+            self._check_before_kill(stack)
+        if mode not in self.modes:  # the check omits the first experiment if the primary cannot restart
+            yield None
+            return
+        display(Markdown(f"## Killing the primary with {kill_finding.name_mode(mode)}"))
+        if is_stored:
+            display(*self._evidence.get(mode, []))
+            yield None
+        else:
+            with self._keep_settings(stack, mode), self._recover_afterwards(stack, api, mode) as kill:
+                yield kill
+        show_result(self.open_run(mode), mode, self.describe_audit(mode))
 
     @contextlib.contextmanager
-    def loss_experiment(self, stack: ComposeCluster, mode: str) -> Iterator[Node]:
-        """Yield the primary, or raise Declined if it must not be killed. Then restore the replication settings."""
+    def _recover_afterwards(self, stack: ComposeCluster, api: BackendApi, mode: str) -> Iterator[PlannedKill]:
+        may_undo, is_last = self.may_undo(stack), mode == self.modes[-1]
+        kill = PlannedKill(stack, api, mode, self.label(mode), promotes=may_undo or is_last)
+        self._evidence[mode] = kill.outputs
+        yield kill
+        if not kill.promotes:
+            kill.primary.start()
+            for replica in stack.replicas():
+                replica.reconnect()
+        elif may_undo and not (is_last and self._is_example):  # the lab's last cell deletes the example
+            stack.undo_failover(discard_writes=True)
+
+    def _check_before_kill(self, stack: ComposeCluster) -> None:
         self._check_loads_before_kill()
         self.check_stack(stack)
+
+    @contextlib.contextmanager
+    def _keep_settings(self, stack: ComposeCluster, mode: str) -> Iterator[Node]:
+        """Prepare the backend for writes, and yield the primary. Then restore the replication settings."""
         self._move_reads_back()
         old = stack.primary()
-        self._current_mode, self._evidence[mode] = mode, []
         if mode != "keep":
             saved_settings.save_replication_settings(stack)
         try:
@@ -143,33 +168,6 @@ class LossExperiments(ReadLoads):
         result = audit(run, stack, table=table, column=column)
         if result.lost == result.acknowledged:
             raise BadInput(f"{request.name} cannot be audited: {result.reason}", remedy=FIX_REQUESTS)
-
-    @staticmethod
-    def order_replicas(stack: Cluster) -> list[Node]:
-        """Return the replicas, each before its upstream, so that a quorum can commit until the last is disconnected."""
-        upstreams = topology.read_upstreams(stack.nodes)
-        return sorted(stack.replicas(), key=lambda replica: -len(topology.list_upstream_chain(replica, upstreams)))
-
-    @staticmethod
-    @contextlib.contextmanager
-    def disconnect(replicas: Sequence[Node], *, or_stop: bool) -> Iterator[None]:
-        """Disconnect replicas, and reconnect them only if the with-block fails.
-
-        A replica that cannot be disconnected keeps streaming, or with `or_stop` is stopped during the block.
-        """
-        with contextlib.ExitStack() as at_end, contextlib.ExitStack() as on_failure:
-            for replica in replicas:
-                try:
-                    replica.disconnect()
-                    on_failure.callback(replica.reconnect)
-                except Declined:
-                    if or_stop:
-                        replica.stop()
-                        at_end.callback(replica.start)
-                    else:
-                        print_notice(_KEPT_STREAMING.format(replica=replica.name), in_hand_in=True)
-            yield
-            on_failure.pop_all()
 
     def describe_audit(self, mode: str) -> str:
         """Describe an experiment's leading audit, and what became of the rows if the old primary was restarted."""

@@ -14,18 +14,18 @@ from labkit.clusters.providers.compose import saved_settings
 from labkit.course.own_stack import capacity, read_check
 from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.lab_project import READ_TARGETS, get_primary_name
-from labkit.course.own_stack.read_comparison import QUERIES, get_load_facts
-from labkit.course.own_stack.read_loads import ReadLoads
+from labkit.course.own_stack.read_comparison import QUERIES, get_load_facts, store_load_facts
+from labkit.course.own_stack.read_loads import ReadLoad, ReadLoads
 from labkit.course.read_finding import is_valid
 from labkit.errors import Declined, LabkitError, RunNotFound
-from labkit.kit.http_api import ApiRequest
 from labkit.kit.measuring.notebook_runs import LABELS_WITHOUT_VERDICT, record_after_cell
-from labkit.results.store import Run
+from labkit.results.store import Run, read_run
 
 _QUOTA_SHARE = 1 / 3  # Two replicas then need two thirds of the first load, which the backend has already served.
 _MIN_QUOTA_CPUS = 0.1
 _MAX_QUOTA_SHARE = 2 / 3  # A higher quota leaves the replicas too little to gain before another limit applies.
 _MAX_DURATION_S = 8
+_SKIP_REASON = "why_no_quota"  # a fact of the first load, so that it survives a kernel restart
 
 
 @dataclass(frozen=True)
@@ -38,14 +38,8 @@ class QuotaPlan:
     duration_s: float
 
 
-@dataclass(frozen=True)
-class QuotaLoad:
+class QuotaLoad(ReadLoad):
     """The arguments of the `load_test` that runs while the nodes are limited."""
-
-    request: ApiRequest
-    vus: int
-    duration_s: float
-    label: str
 
 
 def plan_quota(first_loads: Mapping[str, Run]) -> QuotaPlan:
@@ -76,7 +70,7 @@ class QuotaLoads(ReadLoads):
 
     @contextlib.contextmanager
     def limit_nodes(self, stack: Cluster, api: BackendApi, step: str) -> Iterator[QuotaLoad | None]:
-        """Give every node the same CPU quota during the with-block, and yield the load to run.
+        """Give every node the same CPU quota during the with-block, and yield the `ReadLoad` to run.
 
         Yields None without `allow_quota` on the user's project, or after printing why there is no such load.
         """
@@ -85,10 +79,33 @@ class QuotaLoads(ReadLoads):
             return
         with contextlib.ExitStack() as limits:
             load = None
-            with _report_failure(step):
+            with self._report_failure(step):
                 load = self._prepare_quota_load(stack, api, step, limits)
-            with _report_failure(step):
+            with self._report_failure(step):
                 yield load
+
+    @contextlib.contextmanager
+    def _report_failure(self, step: str) -> Iterator[None]:
+        try:
+            yield
+        except LabkitError as error:
+            text = f"There is no load with a CPU quota {step} the move: {self.mask(error.reason)}."
+            print_notice(text, in_hand_in=True)
+            with contextlib.suppress(RunNotFound):
+                self._store_skip_reason(text)
+
+    def _store_skip_reason(self, text: str) -> None:
+        first = self._open_step("before")[QUERIES[0]]
+        store_load_facts(first, {**get_load_facts(first), _SKIP_REASON: text})
+
+    def _explain_missing_quota(self, first_loads: Mapping[str, Run]) -> str:
+        """Say why no pair of loads with a quota has followed `first_loads`; "" if the user did not ask for one."""
+        if not self._may_limit_nodes():
+            return ""
+        if reason := get_load_facts(read_run(first_loads[QUERIES[0]].path)).get(_SKIP_REASON):
+            return str(reason)
+        step = "after" if self._open_quota_runs(first_loads) else "before"
+        return f"The load with a CPU quota {step} the move was not run, or was interrupted."
 
     def _may_limit_nodes(self) -> bool:
         return self._is_example or bool(self._parameters.get("allow_quota"))
@@ -101,6 +118,7 @@ class QuotaLoads(ReadLoads):
         if step == "after" and not stored:
             print_notice("No load with a CPU quota has followed the first loads, so there is none after the move.")
             return None
+        self._store_skip_reason("")
         plan = plan_quota(first_loads)
         request = self.wait_for_backend(api.define_reads)[QUERIES.index(plan.query)]
         served_by = read_check.find_serving_nodes(stack, [request])["served_by"].iloc[0]
@@ -144,11 +162,3 @@ class QuotaLoads(ReadLoads):
 
 def _name_quota_step(step: str) -> str:
     return f"{step} with a quota"
-
-
-@contextlib.contextmanager
-def _report_failure(step: str) -> Iterator[None]:
-    try:
-        yield
-    except LabkitError as error:
-        print_notice(f"There is no load with a CPU quota {step} the move: {error.reason}.", in_hand_in=True)

@@ -107,9 +107,10 @@ class ReadComparison:
             shares[step] = 100 * counts / counts.sum()
         return pd.DataFrame(shares).fillna(0).round().astype(int).rename_axis("node")
 
-    def chart(self) -> Chart:
-        """Chart each query's throughput and latency."""
-        return read_finding.chart_loads(self._loads)
+    def chart(self, with_quota: Mapping[str, Run] | None = None) -> Chart:
+        """Chart each query's throughput and latency, and those of the loads `with_quota`, which are given by step."""
+        groups = LoadComparison(with_quota).groups if with_quota else []
+        return read_finding.chart_loads(self._loads | {f"{group.name} with a quota": group.loads for group in groups})
 
     def list_warnings(self) -> list[str]:
         """Return a warning if more than the move has changed since the first load."""

@@ -7,7 +7,7 @@ import itertools
 import time
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pandas as pd
@@ -15,6 +15,7 @@ import pandas as pd
 from labkit._internal import paths
 from labkit._internal.progress import is_interactive_notebook, is_unattended_notebook, print_notice
 from labkit._internal.remedies import make_text_remedy
+from labkit.analysis.charts.notebook_output import CellOutput, display_outputs
 from labkit.clusters.cluster import Cluster
 from labkit.course.own_stack import capacity, failed_requests, read_check, read_comparison, request_costs
 from labkit.course.own_stack.discovery import rejected_requests
@@ -37,18 +38,43 @@ _SKIP_CHECK = make_text_remedy("if a cache serves the reads, set check_reads = F
 _INDEXES = "SELECT pg_get_indexdef(indexrelid) FROM pg_index WHERE indrelid = %s::regclass ORDER BY 1"
 
 
+@dataclass(frozen=True)
+class ReadLoad:
+    """The arguments of one of lab 4's load tests: `request`, `vus`, `duration_s` and `label`."""
+
+    request: ApiRequest
+    vus: int
+    duration_s: float
+    label: str
+
+
 class ReadLoads(LabProject):
     """The part of `StackLab` for the reads. A step is "before" or "after" the move; a pair has both steps."""
 
     wait_for_backend = staticmethod(rejected_requests.wait_for_backend)
     check_requests = staticmethod(failed_requests.check_requests)
 
-    def prepare_loads(self, stack: Cluster, api: BackendApi, step: str, pair: int = 1) -> Iterator[ApiRequest]:
-        """Move the reads, check their nodes, warm the backend up, and yield each query after a fresh login.
+    def plan_loads(
+        self, stack: Cluster, api: BackendApi, step: str, pair: int = 1, *, vus: int | str
+    ) -> Iterator[ReadLoad]:
+        """Yield the load of each query for the step "before" or "after", and then check the run with its label.
 
-        Pass the run of each query to `record_load`. No kill is allowed until the loop has ended. If the notebook's
-        variable `vus` is "auto", it becomes a number before the first query.
+        First, this moves the reads, checks which nodes serve them, and warms the backend up. Each load has a fresh
+        login. With `vus="auto"`, the first step chooses the users for all. No kill is allowed until the loop has ended.
+
+        Raises ClusterError if the wrong nodes serve a query, and BadInput at statuses such as 401 and 404.
         """
+        if (step, pair) == ("after", 1) and (command := self.describe_move(self._parameters["move_reads"])):
+            display_outputs([CellOutput({"text/markdown": command})])
+        for load in self._prepare_step(stack, api, step, pair, vus):
+            earlier = run_labels.find_runs_with_label(paths.runs_folder(), load.label)
+            yield load
+            if (found := run_labels.find_runs_with_label(paths.runs_folder(), load.label)) != earlier:
+                self.record_load(read_run(found[-1]))
+
+    def _prepare_step(
+        self, stack: Cluster, api: BackendApi, step: str, pair: int, vus: int | str
+    ) -> Iterator[ReadLoad]:
         is_first_step = (step, pair) == ("before", 1)
         if pair == 1:
             self._unfinished_steps |= {step, "after"}
@@ -59,19 +85,20 @@ class ReadLoads(LabProject):
         requests = self.wait_for_backend(api.define_reads)
         if not (is_first_step and self._reuse_loads_without_replicas(stack, requests)):
             self._load_facts = self._read_facts(stack, api)
-            if not is_first_step and self._parameters["vus"] == AUTO:  # the kernel has restarted since the choice
-                self._parameters["vus"] = self._open_step("before")[QUERIES[0]].parameter("vus", int)
+            if not is_first_step and vus == AUTO:
+                vus = self._open_step("before")[QUERIES[0]].parameter("vus", int)
             if step == "after":
-                self._warn_about_changes()
+                self._warn_about_changes(int(vus))
             self.check_reads(stack, requests, step, stop=self._parameters["check_reads"])
             if is_first_step:
                 self._advised_users = None
                 for sentence in request_costs.describe_costs({step: self._load_facts}):  # may explain an overload
                     print_notice(sentence)
-            self._warm_up(requests, probe=is_first_step)
+            users = self._warm_up(requests, vus, probe=is_first_step)
             for index in range(len(QUERIES)):
                 # Waiting also lets the backend finish the requests that the previous load has abandoned.
-                yield self.wait_for_backend(lambda: self._log_in(api))[index]
+                request = self.wait_for_backend(lambda: self._log_in(api))[index]
+                yield ReadLoad(request, users, self._parameters["duration_s"], self.label_load(step, pair))
         with contextlib.suppress(RunNotFound):  # the caller may have skipped a query
             self._warn_about_overload(self._open_step(step, pair))
         if pair == 1:
@@ -121,9 +148,10 @@ class ReadLoads(LabProject):
             "requests": zlib.crc32(self.mask(" ".join(api.paths.values())).encode()),
         }
 
-    def _warn_about_changes(self) -> None:
+    def _warn_about_changes(self, vus: int) -> None:
         first = self._open_step("before")[QUERIES[0]]
-        for warning in read_comparison.describe_changed_conditions(first, {**self._parameters, **self._load_facts}):
+        conditions = {**self._parameters, **self._load_facts, "vus": vus}
+        for warning in read_comparison.describe_changed_conditions(first, conditions):
             print_notice(f"Warning: {warning}")
 
     def check_reads(self, stack: Cluster, requests: Sequence[ApiRequest], step: str, *, stop: bool) -> pd.DataFrame:
@@ -144,20 +172,20 @@ class ReadLoads(LabProject):
             self._load_facts[cost] = table.pop(cost).to_dict()
         return table.rename(columns={group: f"scans per request, {group}" for group in READ_TARGETS.values()})
 
-    def _warm_up(self, requests: Sequence[ApiRequest], *, probe: bool) -> None:
-        # If the first loads are repeated, the stack may have changed, so the lab replaces its own earlier choice.
-        chooses_users = probe and self._parameters["vus"] in (AUTO, self._automatic_users)
-        vus = capacity.MAX_AUTO_USERS if chooses_users else int(self._parameters["vus"])
+    def _warm_up(self, requests: Sequence[ApiRequest], vus: int | str, *, probe: bool) -> int:
+        """Warm the backend up, and return the number of users. With `probe`, check that it can serve them."""
+        users = capacity.MAX_AUTO_USERS if vus == AUTO else int(vus)
         duration_s = self._parameters["duration_s"]
         for request in requests:
-            capacity.warm_up(request, vus, duration_s)
-        if chooses_users:
-            self._parameters["vus"] = self._automatic_users = capacity.choose_users(requests, duration_s)
-            print_notice(f"The lab has set vus = {self._automatic_users} for all read loads.")
-        elif probe and (overload := failed_requests.predict_overload(requests, vus, duration_s)):
+            capacity.warm_up(request, users, duration_s)
+        if vus == AUTO:
+            users = capacity.choose_users(requests, duration_s)
+            print_notice(f"The lab has chosen vus = {users} for all read loads.")
+        elif probe and (overload := failed_requests.predict_overload(requests, users, duration_s)):
             if self._stops_at_overload():
                 raise overload.to_error()
             print_notice(f"Warning: {self._keep_first_advice(overload).to_error()}")
+        return users
 
     def _keep_first_advice(self, overload: Overload) -> Overload:
         """Return an overload with the number of users that the lab has advised first, so that it advises only one."""

@@ -1,4 +1,4 @@
-"""The methods of `StackLab` that only saved copies of lab 4 call. Those send both queries in one load."""
+"""The methods of `StackLab` that only saved copies of lab 4 call."""
 
 from __future__ import annotations
 
@@ -9,19 +9,63 @@ from typing import Any
 
 from labkit._internal.progress import is_unattended_notebook, print_notice
 from labkit.analysis import frames
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
 from labkit.clusters.providers.compose.cluster import ComposeCluster
-from labkit.course.own_stack import read_comparison
+from labkit.course.own_stack import planned_kill, read_comparison
 from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.lab_project import READ_TARGETS, get_primary_name, run_command
 from labkit.course.own_stack.loss_experiments import NO_LOSS_WARNING, LossExperiments
 from labkit.errors import RunNotFound
+from labkit.kit.http_api import ApiRequest
+from labkit.kit.parameters.base import AUTO
 from labkit.results.store import Run
 
 
 class SavedNotebookSupport(LossExperiments):
-    """The part of `StackLab` that the notebooks of labkit 0.6 and 0.7 need."""
+    """The part of `StackLab` that the notebooks of labkit 0.6 to 0.9 need. Up to 0.7, both queries share a load."""
 
     count_scans = staticmethod(read_comparison.count_scans)
+    order_replicas = staticmethod(planned_kill.order_replicas)
+    disconnect = staticmethod(planned_kill.disconnect_replicas)
+    _automatic_users: int | None = None
+    _current_mode = ""
+
+    def prepare_loads(self, stack: Cluster, api: BackendApi, step: str, pair: int = 1) -> Iterator[ApiRequest]:
+        """Yield the requests of `plan_loads`. Pass the run of each to `record_load`.
+
+        If the notebook's variable `vus` is "auto", it becomes a number before the first query.
+        """
+        vus = self._parameters["vus"]
+        if (step, pair) == ("before", 1) and vus == self._automatic_users:
+            vus = AUTO  # the stack may have changed since the lab chose that number
+        for load in self._prepare_step(stack, api, step, pair, vus):
+            if vus == AUTO:
+                self._parameters["vus"] = self._automatic_users = load.vus
+            yield load.request
+
+    def should_run(self, stack: ComposeCluster, mode: str) -> bool:
+        """Return whether to run a loss experiment. If the lab has finished its kills, show their evidence again."""
+        if mode in self.modes and self.has_finished_kills(stack):
+            self._current_mode = mode
+            self.show(*self._evidence.pop(mode, []))
+            return False
+        return mode in self.modes
+
+    def show(self, *outputs: object) -> None:
+        """Display a loss experiment's tables and Markdown, and keep them in case its cell is run again."""
+        from IPython.display import display  # the slim distribution has no IPython
+
+        self._evidence.setdefault(self._current_mode, []).extend(outputs)
+        display(*outputs)
+
+    @contextlib.contextmanager
+    def loss_experiment(self, stack: ComposeCluster, mode: str) -> Iterator[Node]:
+        """Yield the primary, or raise Declined if it must not be killed. Then restore the replication settings."""
+        self._check_before_kill(stack)
+        with self._keep_settings(stack, mode) as primary:
+            self._current_mode, self._evidence[mode] = mode, []
+            yield primary
 
     def prepare(self, stack: ComposeCluster, parameters: MutableMapping[str, Any]) -> BackendApi:
         """Check the stack, restore the settings that an aborted run left, and find the parameters that are None."""

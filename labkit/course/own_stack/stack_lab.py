@@ -59,7 +59,7 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
         return self._find_api(stack, parameters)
 
     def check_replicas(self, stack: ComposeCluster) -> None:
-        """Raise Declined unless the stack has streaming replicas. Warn of a problem that affects only the failover."""
+        """Raise ClusterError unless there are streaming replicas. Warn of a problem that affects only the failover."""
         if len(stack.nodes) == 1:
             remedy = _LIST_REPLICAS if isinstance(self.name, list | tuple) else _ADD_REPLICAS
             raise Declined("the stack has no replica yet, and the next steps need one", remedy=remedy)
@@ -95,15 +95,19 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
         display_outputs(lab_report.build_warnings(self._name_runs(reads) | with_quota, reads.list_warnings()))
 
     def show_finding(self, reads: ReadComparison) -> None:
-        """Display the finding on the reads and the kills, and a chart of the reads."""
-        limits = ReadLimits(reads.pairs[0])
-        sentences = [reads.describe_throughput(), reads.describe_primary()]
-        sentences.insert(0 if limits.has_failure_cause or limits.is_labkit_a_limit else 1, limits.summarize())
-        if with_quota := self._open_quota_pair(reads):
-            sentences.append(describe_quota_comparison(with_quota))
-        sentences.append(self._summarize_losses())
+        """Display the finding as a list, and a chart of the reads, with those under a CPU quota."""
+        limits, with_quota = ReadLimits(reads.pairs[0]), self._open_quota_pair(reads)
+        lines = {"Reads": reads.describe_throughput(), "Primary": reads.describe_primary()}
+        limit = {"Limit": limits.summarize()}
+        lines = limit | lines if limits.has_failure_cause or limits.is_labkit_a_limit else lines | limit
+        if with_quota:
+            lines["Quota"] = describe_quota_comparison(with_quota)
+        else:
+            lines["Quota"] = self._explain_missing_quota(reads.pairs[0]["before"])
+        lines["Lost rows"] = self._summarize_losses()
         warn_if_outdated()
-        display_outputs([lab_report.build_finding(sentences, self._name_runs(reads)), *reads.chart().to_cell_outputs()])
+        display_outputs([lab_report.build_finding_list(lines, self._name_runs(reads))])
+        display_outputs(reads.chart(with_quota).to_cell_outputs())
 
     def _name_runs(self, reads: ReadComparison) -> dict[str, Run]:
         return reads.runs | {f"register, {mode}": run for mode, run in self._open_audited_runs().items()}

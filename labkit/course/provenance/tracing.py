@@ -96,7 +96,7 @@ class Tracer:
             return frozenset(self._initial_values.items())
         names, values = execution.reads, self._read_values()
         if execution.measured:
-            names |= {name for function in names for name in self._reads_by_function.get(function, ())}
+            names = self._add_reads_of_functions(names)
         used = {name: values[name] for name in names & values.keys()}
         if execution.is_lab_cell:
             self._last_used_values |= used
@@ -105,6 +105,11 @@ class Tracer:
             used |= {name: self._last_used_values[name] for name in setup}
             used |= {name: value for name, value in self._read_load_options(execution).items() if name in values}
         return frozenset(used.items())
+
+    def _add_reads_of_functions(self, names: set[str]) -> set[str]:
+        """Add the variables that the named functions read, also through the functions that they call."""
+        added = {name for function in names for name in self._reads_by_function.get(function, ())} - names
+        return self._add_reads_of_functions(names | added) if added else names
 
     def _read_load_options(self, execution: Execution) -> dict[str, str]:
         """Return the parameters as the cell's first run recorded them, since a student may have edited the call."""

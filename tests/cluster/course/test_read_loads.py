@@ -76,11 +76,10 @@ def load(lab, stack, api, parameters):
     """Return the notebook's `load_reads`. The search's route can be replaced once the lab's checks have passed."""
 
     def load_reads(step, search=None):
-        for request in lab.prepare_loads(stack, api, step):
-            if search and request.name == "search-users":
-                api.routes[request.name] = search
-            size = {name: parameters[name] for name in ("vus", "duration_s")}
-            lab.record_load(labkit.load_test(stack, request, label=lab.label_load(step), **size))
+        for load in lab.plan_loads(stack, api, step, vus=parameters["vus"]):
+            if search and load.request.name == "search-users":
+                api.routes[load.request.name] = search
+            labkit.load_test(stack, load.request, vus=load.vus, duration_s=load.duration_s, label=load.label)
 
     return load_reads
 
@@ -106,7 +105,7 @@ def test_auto_chooses_users_that_fit_the_slower_query_and_uses_them_on_both_side
     api.routes |= {"get-user": limit_rate(150), "search-users": limit_rate(20)}
     parameters |= {"vus": "auto", "duration_s": 2}
     load("before")
-    parameters["vus"] = "auto"  # as after a kernel restart
+    assert parameters["vus"] == "auto"
     api.routes["search-users"] = limit_rate(100)
     load("after")
     reads = lab.open_comparison()
@@ -114,6 +113,33 @@ def test_auto_chooses_users_that_fit_the_slower_query_and_uses_them_on_both_side
     assert 4 <= users <= 8
     assert not any(run.answer.problems for run in reads.runs.values())
     assert not reads.list_warnings()
+
+
+def test_a_saved_copy_gets_the_chosen_users_in_its_variable(lab, stack, api, parameters):
+    parameters["vus"] = "auto"
+    next(lab.prepare_loads(stack, api, "before"))
+    assert 1 <= parameters["vus"] <= 1000
+
+
+def test_the_finding_says_why_a_requested_quota_was_skipped(lab, stack, api, parameters, load, capsys):
+    load("before")
+    load("after")
+    reads = lab.open_comparison()
+
+    def read_finding():
+        reopened = labkit.StackLab(lab.name, "", "both", allow_undo=False, example="")
+        reopened._parameters = parameters
+        return reopened._explain_missing_quota(reads.pairs[0]["before"])
+
+    assert read_finding() == ""
+    parameters["allow_quota"] = True
+    assert "before the move was not run" in read_finding()
+    capsys.readouterr()
+    for step in ("before", "after"):
+        with lab.limit_nodes(stack, api, step) as skipped:  # this backend does not use the primary
+            assert skipped is None
+    assert read_finding() == capsys.readouterr().out.splitlines()[0]
+    assert "the primary" in read_finding()
 
 
 def test_auto_keeps_1000_users_for_a_backend_that_only_has_a_high_latency(api):

@@ -7,12 +7,16 @@ import inspect
 import operator
 import re
 
+import jedi
+import nbformat
+import pytest
 from fixtures import manual_pages
 
 import labkit
 from generate import api_page, docstrings
 from labkit.analysis import frames, plots
 from labkit.analysis.report import sentences, tables
+from labkit.course import outline
 
 PAGE = manual_pages.ROOT / "docs" / "api.md"
 
@@ -29,6 +33,26 @@ def test_examples_call_existing_functions_with_valid_arguments() -> None:
             inspect.signature(operator.attrgetter(name)(owners[owner])).bind(*arguments, **keywords)
             checked.add(owner)
     assert checked >= {"labkit", "cluster", "stack", "node", "api", "run"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lab", outline.list_lab_notebooks(), ids=lambda lab: lab.stem)
+def test_everything_that_a_lab_calls_is_in_the_reference(lab) -> None:
+    code = "\n".join(cell.source for cell in nbformat.read(lab, as_version=4).cells if cell.cell_type == "code")
+    script = jedi.Script(code, environment=jedi.InterpreterEnvironment())
+    page, patterns = PAGE.read_text(encoding="utf-8"), set()
+    for function in (node.func for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Call)):
+        name = ast.unparse(function)
+        if re.fullmatch(r"labkit[.\w]+", name):
+            patterns.add(f"`{name}`")
+        elif name.rpartition(".")[0] in ("job", "lab", "plan"):
+            patterns.add(f"### {name}\n")
+        elif isinstance(function, ast.Attribute):
+            definitions = script.goto(function.end_lineno, function.end_col_offset - 1)
+            if any(each.module_name.startswith("labkit") for each in definitions):
+                patterns.add(rf"### \w+\.{function.attr}\n")
+    assert len(patterns) > 10
+    assert [pattern for pattern in patterns if not re.search(pattern, page)] == []
 
 
 def test_index_describes_every_public_name_once() -> None:
