@@ -68,7 +68,7 @@ class Run(AnalysisMixin, UserFacing):
 
     _UNLISTED = (
         *("blocks_of", "caption", "delete_unfinished_block_files", "derived_folder", "events_of", "hold_lock"),
-        *("get_comparison_paths", "is_last_event_truncated", "now_ns", "parameter", "save_log", "save_summary"),
+        *("get_comparison_paths", "is_last_event_truncated", "now_ns", "save_log", "save_summary"),
         "warn_if_sample",
     )
 

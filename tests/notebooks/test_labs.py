@@ -249,7 +249,7 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
     subjects = re.findall(r"(?m)^- <b>([\w ]+)\.</b>", finding)
     assert sorted(subjects) == ["Limit", "Lost rows", "Primary", "Quota", "Reads"]
     assert "With a quota of" in finding
-    assert f"with a quota, after {format_number(with_quota['value'].iloc[1])}" in finding  # the chart
+    assert f" users, after {format_number(with_quota['value'].iloc[1])}" in finding  # the chart
     assert "With all replicas disconnected" in finding
     assert "asynchronous commits went on, and synchronous commits stopped" in finding
     rates = collected.query("measure == 'requests/s'").set_index("series")["value"].map(format_number)

@@ -127,4 +127,4 @@ def _describe_uneven_queues(run: Run, blocks: Sequence[MeasuredBlock]) -> str:
         return ""
     option = 'policy="least-in-flight"' if run.experiment == LOAD_TEST else "-p policy=least-in-flight"
     waits = f"waits of {format_duration(shortest_ms)} and {format_duration(longest_ms)}"
-    return f"With {policy} routing, the nodes' queues were uneven ({waits}); `{option}` avoids that."
+    return f"With {policy} routing, the nodes' queues were uneven ({waits}); try `{option}`."

@@ -87,7 +87,7 @@ def build_margin_of_error_question(rows: Sequence[KeyFigure], section: str) -> F
     precision = margin or f"A confidence interval needs {MIN_ROUNDS} rounds with different results."
     text = f"{format_quantity(n, 'round')} per arm, interleaved. {precision}"
     if any(row.interleaved for row in rows):
-        text = f"The arms alternated in short turns, so the machine's drift cancels out. {margin}".strip()
+        text = f"The arms alternated in short turns. {margin}".strip()
     return FollowUp(
         question="How sure is this?", answer=text if n else paired_changes.explain_no_interval(n), section=section
     )

@@ -109,8 +109,12 @@ class ReadComparison:
 
     def chart(self, with_quota: Mapping[str, Run] | None = None) -> Chart:
         """Chart each query's throughput and latency, and those of the loads `with_quota`, which are given by step."""
-        groups = LoadComparison(with_quota).groups if with_quota else []
-        return read_finding.chart_loads(self._loads | {f"{group.name} with a quota": group.loads for group in groups})
+        loads = dict(self._loads)
+        if with_quota:
+            (group,) = LoadComparison(with_quota).groups
+            users = format_quantity(with_quota["after"].parameter("vus", int), "user")  # fewer users wait less
+            loads[f"{group.name}, quota, {users}"] = group.loads
+        return read_finding.chart_loads(loads)
 
     def list_warnings(self) -> list[str]:
         """Return a warning if more than the move has changed since the first load."""
