@@ -183,14 +183,15 @@ def test_next_call_shows_and_undoes_a_freeze_and_a_cpu_limit(
 
 def test_a_labs_quota_is_undone_after_an_interrupt_and_after_a_killed_kernel(stack, project, monkeypatch):
     def read_limits():
-        return [inspect(project, name)["HostConfig"]["NanoCpus"] / 1e9 for name in NODES]
+        configs = [inspect(project, name)["HostConfig"] for name in NODES]
+        return [(config["NanoCpus"] / 1e9, config["CpuQuota"]) for config in configs]
 
     def list_limited_nodes():
         return {row.node for row in stack.check().itertuples() if "limit_cpu(None)" in row.remedy}
 
     subprocess.run(["docker", "update", "--cpus=0.9", project.container("dbSlave2")], check=True)
     stack.node("db-slave1").limit_cpu(0.7)
-    own_limits = [os.cpu_count(), 0.7, 0.9]
+    own_limits = [(0, -1), (0, 70_000), (0.9, 0)]
     with pytest.raises(KeyboardInterrupt), saved_settings.limit_all_nodes(stack, 0.5):
         raise KeyboardInterrupt
     assert read_limits() == own_limits
@@ -201,7 +202,7 @@ from labkit.clusters.providers.compose import saved_settings
 with saved_settings.limit_all_nodes(labkit.compose({project.name!r}), 0.5):
     os._exit(0)"""
     subprocess.run([sys.executable, "-c", program], check=True, timeout=READY_S)
-    assert (read_limits(), list_limited_nodes()) == ([0.5] * 3, set(NODES))
+    assert (read_limits(), list_limited_nodes()) == ([(0, 50_000), (0, 50_000), (0.5, 0)], set(NODES))
     monkeypatch.setattr(api_discovery, "find_api", lambda *_: "")  # this project has no backend
     labkit.StackLab(project.name, None, "keep", allow_undo=False, example="").find_backend(stack, {"repeats": 1})
     assert (read_limits(), list_limited_nodes()) == (own_limits, {"db-slave1"})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from collections.abc import Iterator
 
 import pytest
@@ -39,14 +40,47 @@ def ignore_in_updates(monkeypatch: pytest.MonkeyPatch, *fields: str) -> None:
 
 def read_quota_us(control: ServiceControl) -> int:
     script = "cd /sys/fs/cgroup; cat cpu.max 2>/dev/null || cat cpu/cpu.cfs_quota_us"
-    return int(execute_in_container(control.container(), ["sh", "-c", script]).split()[0])
+    return int(execute_in_container(control.container(), ["sh", "-c", script]).split()[0].replace("max", "-1"))
 
 
 def test_a_limit_applies_although_nano_cpus_is_ignored(control: ServiceControl, monkeypatch) -> None:
     ignore_in_updates(monkeypatch, "NanoCpus")
-    for cpus, quota_us in [(0.25, 25_000), (0.5, 50_000), (None, Engine().read_capacity().cpus * 100_000)]:
+    for cpus, quota_us in [(0.25, 25_000), (0.5, 50_000), (None, -1)]:
         control.set_cpu_limit(cpus)
         assert (control.cpu_limit(), read_quota_us(control)) == (cpus, quota_us)
+
+
+def test_a_lifted_limit_leaves_none_and_allows_docker_update(control: ServiceControl) -> None:
+    cores = Engine().read_capacity().cpus
+    for cpus in (0.25, cores):
+        control.set_cpu_limit(cpus)
+        control.set_cpu_limit(None)
+        assert read_quota_us(control) == -1
+    control.set_cpu_limit(0.25)
+    control.kill()
+    control.set_cpu_limit(None)
+    control.start()
+    assert (read_quota_us(control), control.container().attrs["HostConfig"]["NanoCpus"]) == (-1, 0)
+    subprocess.run(["docker", "update", "--cpus=0.5", control.name], check=True)
+    assert (control.cpu_limit(), read_quota_us(control)) == (0.5, 50_000)
+
+
+def test_nano_cpus_that_a_killed_kernel_of_0_9_0_left_is_lifted_and_reused(control: ServiceControl) -> None:
+    subprocess.run(["docker", "update", "--cpus=0.3", control.name], check=True)
+    control.set_cpu_limit(0.3)
+    control._original_limit_file().write_text("0")
+    all_cores_us = Engine().read_capacity().cpus * 100_000
+    for cpus, quota_us in [(None, all_cores_us), (0.5, 50_000), (None, all_cores_us)]:
+        control.set_cpu_limit(cpus)
+        assert (control.cpu_limit(), read_quota_us(control)) == (cpus, quota_us)
+
+
+def test_the_users_quota_above_all_cores_is_restored(control: ServiceControl) -> None:
+    quota_us = (Engine().read_capacity().cpus + 1) * 100_000
+    control.container().update(cpu_quota=quota_us)
+    control.set_cpu_limit(0.5)
+    control.set_cpu_limit(None)
+    assert read_quota_us(control) == quota_us
 
 
 def test_the_users_own_cpu_quota_is_restored(control: ServiceControl) -> None:

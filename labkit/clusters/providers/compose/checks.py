@@ -18,6 +18,7 @@ from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import entrypoints, managers, replication, replication_access, servers
 from labkit.clusters.providers.compose.containers import WITHOUT_RM
 from labkit.clusters.providers.compose.data_directory import AUTO_CONF, RESTORE_IMAGE, ServerControlWithFiles
+from labkit.clusters.providers.compose.node import ComposeNode
 from labkit.clusters.providers.compose.project import LISTED_PROJECT, find_mount, list_host_names, read_environment
 from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.compose.replication import get_control
@@ -26,6 +27,10 @@ from labkit.errors import ClusterError, Declined
 
 UNDO_CALL = "`undo_failover(discard_writes=True)`"
 GO_BACK = "`undo_failover()` goes back to the old primary, at the cost of all writes since the failover"
+_STORE_SCRAM_PASSWORD = (
+    "if the log says that the role has no valid SCRAM secret, run `SET password_encryption = 'scram-sha-256'` "
+    "on the primary, and set the same password again with ALTER ROLE in that session"
+)
 _MIN_OPEN_FILES = 2048  # each of 1,000 users needs a socket, and may need another to the next server
 _ADVISED_OPEN_FILES = 16384
 # The shell first lowers its own limit, because a race in runc 1.1 sometimes gives `docker exec` the hard limit.
@@ -275,8 +280,25 @@ def _describe_unresponsive(node: Node, *, has_primary: bool) -> Problem:
         return Problem(node.name, "it is frozen", f"call `.node({node.name!r}).resume()`")
     if not control.running():
         return Problem(node.name, "it is down", f"call `.node({node.name!r}).start()`")
+    if refusal := _find_refused_login(node):
+        return refusal
     remedy = f"{control.advise_on_access()}, or see `docker logs {control.container().name}`"
     return Problem(node.name, "its container runs, but labkit cannot connect to the server", remedy)
+
+
+def _find_refused_login(node: Node) -> Problem | None:
+    """Return a problem with the server's own message, if it responds but refuses labkit's login."""
+    assert isinstance(node, ComposeNode)
+    try:
+        node.connect(connect_timeout=2).close()
+    except ClusterError as error:
+        if node.refuses_login(error):
+            message = " ".join(str(error.__cause__ or error.reason).rpartition("FATAL:")[2].split())
+            remedy = f"see `docker logs {node.control.container().name}`, or pass another `user` and `password`"
+            if replication_password.describe_password_failure(message):
+                remedy += f"; {_STORE_SCRAM_PASSWORD}"
+            return Problem(node.name, f"it refuses labkit's login: {message}", remedy)
+    return None
 
 
 def _inspect_entrypoint(control: ServerControlWithFiles, *, is_replica: bool) -> Iterator[Problem]:

@@ -84,16 +84,16 @@ class ServiceControl(ContainerControl):
         original = self._original_limit_file()
         if cpus is None:
             if original.exists():
-                super().set_cpu_limit(float(original.read_text(encoding="utf-8")) or None)
+                self._apply_cpu_limit(float(original.read_text(encoding="utf-8")) or None)
                 original.unlink()
             return
         if is_first_change := not original.exists():
             private_folders.create_private_folder(original.parent)
-            files.write_atomically(original, str(self.cpu_limit() or 0), durable=False)
+            files.write_atomically(original, str(self._read_configured_cpus()), durable=False)
         try:
             super().set_cpu_limit(cpus)
         except ClusterError:
-            if is_first_change and float(original.read_text(encoding="utf-8")) == (self.cpu_limit() or 0):
+            if is_first_change and float(original.read_text(encoding="utf-8")) == self._read_configured_cpus():
                 original.unlink()  # There is nothing to restore.
             raise
 
@@ -165,6 +165,10 @@ class ServerControl(ServiceControl):
         """Return the remedy for a running server that labkit cannot connect to."""
         if self._engine.network_container:
             return "check that listen_addresses and pg_hba.conf admit other containers"
+        host_config = self._engine.find_network_owner(self.container()).attrs["HostConfig"]
+        is_published = f"{self.server.port}/tcp" in (host_config.get("PortBindings") or ())
+        if is_published or host_config.get("PublishAllPorts") or host_config["NetworkMode"] == "host":
+            return "check that the server has finished starting, and that its listen_addresses is '*'"
         return f"publish port {self.server.port}, because container addresses are reachable only on Linux"
 
     def list_ip_addresses(self) -> list[str]:

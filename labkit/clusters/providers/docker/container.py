@@ -164,12 +164,21 @@ class ContainerControl:
             raise ClusterError(
                 f"the node cannot be limited to {cpus:g} CPUs: the engine has {available}", node=self.name
             )
-        if cpus is not None or self.cpu_limit() is not None:
-            self._engine.limit_cpus(self.container(), float(available) if cpus is None else cpus)
+        self._apply_cpu_limit(cpus)
+
+    def _apply_cpu_limit(self, cpus: float | None) -> None:
+        if cpus:
+            self._engine.limit_cpus(self.container(), cpus)
+        else:
+            self._engine.lift_cpu_limit(self.container())
         self._cpu_limit_container_id = ""
 
+    def _read_configured_cpus(self) -> float:
+        """Return the container's limit, even if that allows all CPUs of the engine; 0 if it has none."""
+        return container_limits.parse_cpu_limit(self.container().attrs["HostConfig"])
+
     def cpu_limit(self) -> float | None:
-        cpus = container_limits.parse_cpu_limit(self.container().attrs["HostConfig"])
+        cpus = self._read_configured_cpus()
         return cpus if 0 < cpus < self._engine.read_capacity().cpus else None
 
     # --- SupportsUsageMetrics -------------------------------------------------------------------------------------

@@ -51,10 +51,15 @@ def list_ignored_limits(
     return ignored
 
 
+def has_cpu_quota(host_config: Mapping[str, Any]) -> bool:
+    """Return whether CpuQuota limits a container. It is 0 if it was never set, and -1 after its removal."""
+    return int(host_config.get("CpuQuota") or 0) > 0
+
+
 def parse_cpu_limit(host_config: Mapping[str, Any]) -> float:
     """Return the CPUs that a container's HostConfig allows, by CpuQuota or NanoCpus; 0 if it has no limit."""
-    if (quota_us := int(host_config.get("CpuQuota") or 0)) > 0:
-        return quota_us / int(host_config.get("CpuPeriod") or DEFAULT_CPU_PERIOD_US)
+    if has_cpu_quota(host_config):
+        return int(host_config["CpuQuota"]) / int(host_config.get("CpuPeriod") or DEFAULT_CPU_PERIOD_US)
     return int(host_config.get("NanoCpus") or 0) / 1e9
 
 

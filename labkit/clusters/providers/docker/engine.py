@@ -29,7 +29,13 @@ from docker.models.containers import Container
 from docker.tls import TLSConfig
 
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
-from labkit.clusters.providers.docker.container_limits import DEFAULT_CPU_PERIOD_US, EngineCapacity, has_cpu_limit
+from labkit.clusters.providers.docker.container_limits import (
+    DEFAULT_CPU_PERIOD_US,
+    EngineCapacity,
+    has_cpu_limit,
+    has_cpu_quota,
+    parse_cpu_limit,
+)
 from labkit.clusters.system.external_commands import FIXED_LOCALE
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, ProviderUnavailable
@@ -201,11 +207,14 @@ class Engine:
     def limit_cpus(self, container: Container, cpus: float) -> None:
         """Limit a container to `cpus` CPUs, and read the limit back. Raises ClusterError."""
         config = container.attrs["HostConfig"]
-        period_us = config.get("CpuPeriod") or DEFAULT_CPU_PERIOD_US
-        as_quota = {"CpuQuota": round(cpus * period_us), "CpuPeriod": period_us}
-        # Docker rejects either form of the limit once the other is set. Podman accepts NanoCpus, but ignores it.
-        uses_quota = config.get("CpuPeriod") or (config.get("CpuQuota") or 0) > 0
-        for limit in [as_quota] if uses_quota else [{"NanoCpus": round(cpus * 1e9)}, as_quota]:
+        # An unset CpuPeriod stays unset (0), or Docker would refuse the user's later `docker update --cpus`.
+        period_us = config.get("CpuPeriod") or 0
+        limits = [{"CpuQuota": round(cpus * (period_us or DEFAULT_CPU_PERIOD_US)), "CpuPeriod": period_us}]
+        # Only CpuQuota can be removed again, but Docker rejects it once NanoCpus is set. Podman ignores NanoCpus.
+        if config.get("NanoCpus") and not has_cpu_quota(config):
+            cpus = min(cpus, self.read_capacity().cpus)  # The engine may have lost CPUs since a limit was saved.
+            limits.insert(0, {"NanoCpus": round(cpus * 1e9)})
+        for limit in limits:
             self._update_container(container, limit)
             if has_cpu_limit(container.attrs["HostConfig"], cpus):
                 return
@@ -213,6 +222,13 @@ class Engine:
             f"the engine accepted a limit of {cpus:g} CPUs for {container.name}, but did not apply it",
             remedy=make_text_remedy("use an engine that has the cpu controller of cgroups"),
         )
+
+    def lift_cpu_limit(self, container: Container) -> None:
+        """Remove a container's CpuQuota. An update cannot remove NanoCpus, so raise that to all CPUs instead."""
+        if has_cpu_quota(container.attrs["HostConfig"]):
+            self._update_container(container, {"CpuQuota": -1})
+        if 0 < parse_cpu_limit(container.attrs["HostConfig"]) < (available := self.read_capacity().cpus):
+            self.limit_cpus(container, available)
 
     def _update_container(self, container: Container, resources: Mapping[str, int]) -> None:
         # Call the HTTP API directly, because the SDK's update() cannot set NanoCpus.
