@@ -11,7 +11,7 @@ from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import stall_diagnosis, table_ownership
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node
+from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.provider_metadata import COMPOSE, PROVIDER_DECLARATIONS
 from labkit.errors import BadInput, ClusterError
 from labkit.kit import up_down
@@ -64,15 +64,22 @@ def prepare_workload(
 
     Raises BadInput listing every statement that a server rejects, or if an arm has replicas but all scripts write.
     """
+    attached_nodes = _list_usable_nodes(cluster, serving) if _is_attached(p) else []
     if isinstance(p, WorkloadOrScriptParameters):
-        _announce_load(p, cluster)
+        _announce_load(p, cluster, attached_nodes)
         if p.script_mix is not None:
             serving_names = {node.name for arm_nodes in serving.values() for node in arm_nodes.nodes}
             _save_scripts_and_create_tables(p, run, cluster, serving_names)
             load, serving = validate_and_route_scripts(p, cluster, serving)
             _announce_writes(p, load, cluster)
             return load, serving
-    return None, _add_safety_settings(p, cluster, serving) if _is_attached(p) else serving
+    return None, _add_safety_settings(p, attached_nodes, serving) if _is_attached(p) else serving
+
+
+def _list_usable_nodes(cluster: Cluster, serving: Mapping[Arm, ServingNodes]) -> list[Node]:
+    """Return the nodes of the arms, and the others that respond, to which writes or a failover may take the load."""
+    required = {node.name for arm_nodes in serving.values() for node in arm_nodes.nodes}
+    return [node for node in cluster.nodes if node.name in required or query_role_or_none(node)]
 
 
 def _is_attached(p: ClusterParameters) -> bool:
@@ -87,20 +94,20 @@ def lock_users_table(
 
 
 def _add_safety_settings(
-    p: ReadLoadParameters, cluster: Cluster, serving: Mapping[Arm, ServingNodes]
+    p: ReadLoadParameters, nodes: Sequence[Node], serving: Mapping[Arm, ServingNodes]
 ) -> Mapping[Arm, ServingNodes]:
     """Add a statement_timeout to each arm's connections, and make them read-only unless the workload inserts."""
-    settings = f"-c statement_timeout={server_limits.choose_statement_timeout_ms(cluster.nodes, p.timeout_s)}"
+    settings = f"-c statement_timeout={server_limits.choose_statement_timeout_ms(nodes, p.timeout_s)}"
     if INSERT not in p.workload_names:
         settings = f"-c default_transaction_read_only=on {settings}"
     return {arm: replace(arm_nodes, settings=settings) for arm, arm_nodes in serving.items()}
 
 
-def _announce_load(p: ScriptParameters, cluster: Cluster) -> None:
+def _announce_load(p: ScriptParameters, cluster: Cluster, nodes: Sequence[Node]) -> None:
     if _is_attached(p):
         servers = f"the servers of {cluster.name}" if cluster.provider == COMPOSE.name else "the attached servers"
         print_notice(f"load on {servers}: {p.rate_description}; Ctrl-C stops all load from this machine within 1 s")
-        for message in server_limits.list_timeout_warnings(cluster.nodes, p.timeout_s):
+        for message in server_limits.list_timeout_warnings(nodes, p.timeout_s):
             print_notice(message, in_hand_in=True)
 
 
@@ -115,7 +122,7 @@ def prepare_session_scripts(p: ScriptParameters, run: Run, cluster: Cluster) -> 
 
     Raises BadInput listing every statement that a server rejects, or if all scripts write.
     """
-    _announce_load(p, cluster)
+    _announce_load(p, cluster, cluster.nodes)
     _save_scripts_and_create_tables(p, run, cluster, [node.name for node in cluster.nodes])
     load = validate_session_scripts(p, cluster)
     _announce_writes(p, load, cluster)
@@ -156,8 +163,21 @@ def validate_and_route_scripts(
 
     Raises BadInput and ClusterError.
     """
-    primary = cluster.primary()
     nodes = list(dict.fromkeys(node for arm_nodes in serving.values() for node in arm_nodes.nodes))
+    try:
+        primary = cluster.primary()
+    except ClusterError:
+        if nodes and "primary" not in cluster.roles().values():
+            load, write_messages = _validate_scripts(p, nodes[0], nodes[1:])
+            if not write_messages:  # Reads on replicas need no primary.
+                return load, serving
+        raise
+    return _validate_and_route_with_primary(p, primary, nodes, serving)
+
+
+def _validate_and_route_with_primary(
+    p: WorkloadOrScriptParameters, primary: Node, nodes: Sequence[Node], serving: Mapping[Arm, ServingNodes]
+) -> tuple[ScriptWorkload, Mapping[Arm, ServingNodes]]:
     writable = {node for node in nodes if node.is_standalone and node.role() == "primary"}
     # An arm of writable standalone nodes, such as a subscriber, runs its writes itself.
     routed = {arm: arm_nodes for arm, arm_nodes in serving.items() if not writable.issuperset(arm_nodes.nodes)}
