@@ -19,7 +19,7 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import disconnection, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
-from labkit.clusters.providers.compose import checks, entrypoints, replication
+from labkit.clusters.providers.compose import checks, entrypoints, replication, replication_access
 from labkit.clusters.providers.compose.base_backup import BaseBackup
 from labkit.clusters.providers.compose.project import list_host_names
 from labkit.clusters.providers.compose.records import FailoverRecord, StackRecords
@@ -67,6 +67,7 @@ class FailoverUndo:
                     self._start_old_primary()
                     self._refill_replicas()
                     self._wait_for_streaming()
+                    self._remove_added_hba_lines()
             finally:
                 self._backup.remove()
             self._finish()
@@ -265,6 +266,12 @@ class FailoverUndo:
 
             with explain_password_on_timeout(node, self._old):
                 wait_until(has_caught_up, self._deadline_s, "WAL streaming", node, interval_s=0.1)
+
+    def _remove_added_hba_lines(self) -> None:
+        for node in self._replicas:
+            if added := self._record.added_hba_lines.get(node.name):
+                replication_access.remove_added_lines(get_control(node), added)
+                node.reload()
 
     def _finish(self) -> None:
         with self._old.own_session() as connection:

@@ -17,6 +17,7 @@ import pytest
 from fixtures import manual_pages
 from fixtures.compose_stacks import READY_S, SERVER_SCRIPT, UNPUBLISHED, running
 from fixtures.optional_programs import needs
+from fixtures.stack_snapshot import snapshot_stack
 
 import labkit
 from labkit.clusters.providers.compose import base_backup, entrypoints, saved_settings
@@ -138,6 +139,53 @@ def test_cycle_with_replicas_that_clone_at_every_start_and_refuse_each_other(tmp
         assert "replica.sh" not in "".join(list_problems(stack))
         stack.node("pgslave").configure({"shared_buffers": "8MB"}, restart=True)
         assert project.psql("pgslave", "SHOW shared_buffers") == "8MB"
+
+
+def check_refused_password(stack, project):
+    """Store an MD5 password, which only the primary accepts, and follow the remedy of `check()`."""
+    old = stack.primary()
+    set_password = f"ALTER ROLE {project.layout.user} PASSWORD '{project.layout.password}'"
+    project.psql(old.name, f"SET password_encryption = md5; {set_password}")
+    wait_until(lambda: not stack.replicas(), READY_S, "the replicas to refuse the password")
+    problems = list_problems(stack)
+    assert sum("password authentication failed" in problem for problem in problems) == 2, problems
+    assert "publish port" not in str(problems)
+    assert "valid SCRAM secret" in stack.node("pgslave").control.log_tail()
+    project.psql(old.name, f"{re.search('`(SET .*?)`', ' '.join(problems))[1]}; {set_password}")
+    wait_until(lambda: len(stack.replicas()) == 2, READY_S, "the replicas to accept the password")
+
+
+def test_the_steps_of_lab_4_leave_no_trace(tmp_path):
+    def edit(services):
+        script = PRIMARY_SCRIPT.replace("exec postgres", "sed -i s/scram-sha-256/md5/ /tmp/hba; exec postgres")
+        services["pgmaster"]["command"][-1] = script
+        services["pgasyncslave"]["cpus"] = 0.9
+
+    def run_load(workload, on):
+        return labkit.load_test(stack, workload, on, vus=1, think_s=0.05, duration_s=0.5)
+
+    with running(UNPUBLISHED, tmp_path, edit=edit) as project:
+        stack = labkit.compose(project.name)
+        check_refused_password(stack, project)
+        # A comment in Windows-1251, with a backslash and without a final newline.
+        stack.node("pgslave").control.run_program("sh", "-c", r"printf '# \3371 \\n 5%%' >>pg_hba.conf")
+        containers = [project.container(node.name) for node in stack.nodes]
+        before = snapshot_stack(containers, UNPUBLISHED.user)
+
+        with saved_settings.limit_all_nodes(stack, 0.5):
+            saved_settings.save_replication_settings(stack)
+        stack.synchronous("ANY", 1)
+        stack.node("pgasyncslave").disconnect()
+        stack.primary().kill()
+        assert run_load("SELECT 1", "replicas").passed
+        new = stack.failover("pgslave")
+        assert b"host replication all all md5" in new.control.read_file("pg_hba.conf", 0, 100_000)
+        assert run_load("insert", "primary").passed
+        assert not saved_settings.restore_replication_settings(stack)
+        labkit.compose(project.name).undo_failover(discard_writes=True)
+
+        assert snapshot_stack(containers, UNPUBLISHED.user) == before
+        assert any(re.match("pgslave: .*refuse pgasyncslave", each) for each in list_problems(stack)), "no reload"
 
 
 @pytest.fixture

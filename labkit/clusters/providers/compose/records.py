@@ -56,6 +56,7 @@ class FailoverRecord:
         is_replacing: whether an undo has begun to replace data, after which it cannot be rolled back.
         restored: the replicas that stream from `old` again.
         promoted_at: the Unix time of the promotion. If the file lacks this key, the time at which it was written.
+        added_hba_lines: the lines that the failover has appended to a node's pg_hba.conf, beginning with a comment.
     """
 
     old: str
@@ -65,6 +66,7 @@ class FailoverRecord:
     is_replacing: bool = False
     restored: list[str] = field(default_factory=list)
     promoted_at: float = field(default_factory=time.time)
+    added_hba_lines: dict[str, list[str]] = field(default_factory=dict, repr=False)
 
 
 @dataclass(frozen=True)

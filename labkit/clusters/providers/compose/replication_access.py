@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from psycopg.conninfo import make_conninfo
 
@@ -13,6 +13,7 @@ from labkit.clusters import replication_password
 from labkit.clusters.providers.compose import servers
 from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
 from labkit.clusters.providers.compose.project import find_path_on_host
+from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.docker import engine
 from labkit.errors import ClusterError
 
@@ -93,10 +94,41 @@ def copy_replication_lines(old: ServerControlWithFiles, new: ServerControlWithFi
     lines = [line for line in read_replication_lines(old) if line not in present]
     if not lines or find_mounted_hba_file(new):
         return []
-    text = "\n".join(["", f"# labkit copied these lines from {old.name} in a failover.", *lines, ""])
+    added, records = [f"# labkit copied these lines from {old.name} in a failover.", *lines], StackRecords.of(new)
+    if record := records.read_failover():  # Record the lines first, in case labkit is killed.
+        record.added_hba_lines[new.name] = added
+        records.write_failover(record)
+    text = "\n".join(["", *added, ""])
     command = ["sh", "-c", 'printf %s "$HBA_LINES" >>"$0"', new.find_hba_file()]
     engine.execute_in_container(new.container(), command, "0", {"HBA_LINES": text})
     return lines
+
+
+def remove_added_lines(control: ServerControlWithFiles, added: Sequence[str]) -> None:
+    """Undo `copy_replication_lines` in the pg_hba.conf of a running server, without a reload. Raises ClusterError."""
+    path = control.run_program("readlink", "-f", control.find_hba_file()).strip()
+    content = engine.read_bytes(control.container(), path) or b""
+    remainder = strip_added_lines(content, added)
+    if remainder != content and not find_path_on_host(control.container(), path):
+        # Write in place, to keep the file's owner and mode. Octal escapes keep the bytes of any encoding.
+        escaped = re.sub(rb"[\\\x80-\xff]", lambda match: b"\\0%03o" % ord(match[0]), remainder).decode()
+        command = ["sh", "-c", 'printf %b "$HBA_TEXT" >"$0"', path]
+        engine.execute_in_container(control.container(), command, "0", {"HBA_TEXT": escaped})
+
+
+def strip_added_lines(content: bytes, added: Sequence[str]) -> bytes:
+    """Return a pg_hba.conf without the comment `added[0]` and the added lines below it. The user's edits stay."""
+    comment, *lines = (f"{line}\n".encode() for line in added)
+    before, found, after = content.rpartition(b"\n" + comment)
+    if not found:
+        return content
+    kept = after.splitlines(keepends=True)
+    for line in lines:
+        if line in kept:
+            kept.remove(line)
+    if kept and not before.endswith(b"\n"):
+        before += b"\n"
+    return before + b"".join(kept)
 
 
 def describe_edit(refusal: str, upstream: ServerControlWithFiles, model: list[str], user: str) -> str:
