@@ -93,6 +93,13 @@ class StoredModel(BaseModel, Mapping[str, Any], metaclass=ModelType):
         """Return a validated copy with some fields replaced. Raises pydantic.ValidationError."""
         return self.__class__.model_validate(self.as_json() | changes)
 
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        """Unpickle. Fields that are newer than the pickle get their defaults."""
+        super().__setstate__(state)
+        for name, field in type(self).model_fields.items():
+            if name not in vars(self) and not field.is_required():
+                vars(self)[name] = field.get_default(call_default_factory=True)
+
     def __getitem__(self, name: str) -> Any:
         if isinstance(verdict := vars(self).get(name), TruthyVerdictString):
             return verdict

@@ -91,3 +91,10 @@ def test_dir_lists_a_small_subset_of_the_public_names() -> None:
     assert {*declared, "Refused"} == exceptions < set(dir(labkit))
     assert len(set(dir(labkit)) - exceptions) < 40
     assert set(dir(labkit)) < set(labkit.__all__)
+
+
+def test_a_pickled_summary_gets_the_defaults_of_newer_fields() -> None:
+    answer = labkit.open_run("sample").answer
+    older = answer.model_copy()
+    del vars(older)["conditions"]
+    assert repr(pickle.loads(pickle.dumps(older))) == repr(answer)
