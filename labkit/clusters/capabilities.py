@@ -148,8 +148,10 @@ class CpuLimitable(Protocol):
 class SupportsUsageMetrics(Protocol):
     """A node whose resource usage can be measured."""
 
-    unmeasured_metrics: Mapping[str, str]
-    """Maps each field of ResourceUsage that cannot be measured on this node to the reason."""
+    @property
+    def unmeasured_metrics(self) -> Mapping[str, str]:
+        """The reason for each field of ResourceUsage that cannot be measured on this node."""
+        ...
 
     def read_resource_usage(self) -> ResourceUsage:
         """Return the node's resource usage since its start. Raises ClusterError if the node is not running."""

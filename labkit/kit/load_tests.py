@@ -154,7 +154,8 @@ def _open_run_and_load(request: ValidatedLoadTest, bar: Progress, *, live: bool)
             run.record_event(UserOperation.from_fields(operation, started_ns - run.epoch_ns))
 
         probes = [QueryProbe(query, cluster, run) for query in request.sampled_queries]
-        extra = ExtraMetricSources(probes=probes, mask_log=request.mask_secrets)
+        api = request.api_workload.origin if request.api_workload else None
+        extra = ExtraMetricSources(probes=probes, mask_log=request.mask_secrets, api=api)
         with connection_reuse.reuse_connections():  # from here on, the sampler writes the run's table `samples`
             load = stack.enter_context(
                 start_measurement(p, run, cluster, generators, bar, serving, loads, extra, live=live)

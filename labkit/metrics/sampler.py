@@ -25,6 +25,7 @@ import psycopg
 from labkit.clusters.capabilities import SupportsUsageMetrics
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
+from labkit.metrics.backend_process_probe import BackendProcessProbe
 from labkit.metrics.container_probe import ContainerProbe
 from labkit.metrics.host_probes import (
     DOCKER_PROXY,
@@ -125,6 +126,11 @@ def _list_controls(nodes: Sequence[Node], probes: Sequence[Probe]) -> dict[str, 
     return {**{node.name: node.control for node in nodes}, **containers}
 
 
+def _list_backend_pids(probes: Sequence[Probe]) -> dict[str, Sequence[int]]:
+    """Return the pids of a backend on labkit's machine, by name. A notebook may have started it as its own child."""
+    return {probe.node: probe.pids for probe in probes if isinstance(probe, BackendProcessProbe)}
+
+
 class Sampler:
     """A context manager that samples `nodes`, the host and named processes into the run's `samples` table.
 
@@ -168,13 +174,14 @@ class Sampler:
         kernel = find_separate_kernel(nodes)
         self._host = host = VirtualMachineProbe(kernel) if kernel else HostProbe()
         self._cores = kernel.cores if kernel else psutil.cpu_count() or 1
-        self._outside = {*LOCAL_PROCESSES, *groups} if kernel else set()
+        backends = _list_backend_pids(probes)
+        self._outside = {*LOCAL_PROCESSES, *backends, *groups} if kernel else set()
         if kernel and run.record.host:
             run.update(host=run.record.host.with_changes(engine_cores=kernel.cores, engine_os=kernel.os))
         self._every_tick: list[Probe] = [host, CpuSpeedProbe()]
         self._every_tick += [ProcessProbe(name, members) for name, members in groups.items()]
         if host.has_cpu_accounting and not kernel:
-            self._every_tick.append(LabkitCpuProbe(list(groups.values())))
+            self._every_tick.append(LabkitCpuProbe([*groups.values(), *backends.values()]))
             self._every_tick += [KernelThreadProbe()] if KernelThreadProbe.is_available() else []
         if proxies := find_docker_proxies({*(node.port for node in nodes), *published_ports}):
             self._every_tick.append(ProcessProbe(DOCKER_PROXY, proxies))

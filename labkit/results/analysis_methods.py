@@ -148,7 +148,7 @@ class AnalysisMixin:
         workload, arm, node: str.
         second: float.
         role: str, `primary`, `replica`, or `down` if the node did not respond. The other containers of a Compose
-        project also have rows, with the role `container` or `down`.
+        project also have rows, with the role `container` or `down`. A backend on the host has `process`.
         cpu_percent (of one core), memory_bytes, connections and the other metrics of a server: float. A name includes
         its unit; docs/reports.md lists them all.
         lag_bytes, lag_s: float, the replay lag of a replica, also while it is partitioned or down.

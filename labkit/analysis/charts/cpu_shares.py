@@ -12,6 +12,7 @@ from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames import containers
 from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, LoadUsage, list_titled_usages
+from labkit.analysis.frames.outside_backend import list_backend_processes
 from labkit.analysis.frames.row_helpers import group_by
 
 _GENERATOR, _PROXY, _SERVICE = "load generator", "Docker's proxy", "HTTP service"
@@ -30,10 +31,18 @@ def build_cpu_shares_chart(runs: RunsByTitle) -> BarChart:
     tones = dict(zip([*nodes, *others], itertools.cycle(_SERVER_TONES)))
     bars = [_build_bar(label_load(name, load), load, tones) for name, load in named]
     cores = sorted({load.cpu.cores for load in loads if load.cpu})
-    hint = "" if all(load.is_generator_on_machine for load in loads) else "the load generator ran outside it"
+    hint = _describe_outside_processes(loads)
     machine = "Docker's virtual machine" if hint else "the machine"
     size = format_quantity(cores[0], "core") if len(cores) == 1 else "cores"
     return BarChart(f"Who used the {size} of {machine}", bars, hint, most=max(cores, default=1))
+
+
+def _describe_outside_processes(loads: Sequence[LoadUsage]) -> str:
+    """Name what ran outside Docker's virtual machine; "" if the bars show labkit's own machine."""
+    if all(load.is_generator_on_machine for load in loads):
+        return ""
+    has_backend = all(list_backend_processes(load.run) for load in loads)
+    return f"the load generator{' and the backend' if has_backend else ''} ran outside it"
 
 
 def label_load(name: str, load: LoadUsage) -> str:

@@ -10,6 +10,7 @@ import pandas as pd
 
 from labkit._internal.names import EXTERNAL_SUBSCRIBER_PREFIX
 from labkit.analysis.frames.node_time_series import read_samples
+from labkit.analysis.frames.outside_backend import list_measured_backends
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.resource_samples import resources
 from labkit.results.schema.events import UserOperation
@@ -34,6 +35,8 @@ def list_idle_containers(runs: Sequence[Run]) -> list[str]:
     for run in (run for run in runs if run.record.containers):
         names.update(run.record.containers)
         cpu = tabulate_mean_usage(run).reindex(index=run.record.containers, columns=["cpu_percent"])["cpu_percent"]
+        busy.update(backends := list_measured_backends(run))
+        cpu = cpu.drop(backends)  # It is always shown, and displaces none of the project's containers.
         busy.update(cpu[cpu >= _MIN_BUSY_CPU_PERCENT].nlargest(_MAX_BUSY_CONTAINERS).index)
         busy.update(name for operation in run.events_of(UserOperation) for name in operation.targets)
     return sorted(names - busy)

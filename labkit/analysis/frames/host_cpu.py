@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.number_formatting import format_cores, format_measurement, format_percent, format_quantity
+from labkit.analysis.frames.outside_backend import list_backend_processes
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.results.checkers import host_cpu as checker
 from labkit.results.checkers.host_cpu import (
@@ -41,7 +42,7 @@ def host_cpu(run: Run) -> pd.DataFrame:
       lab (the labkit process and its children), kernel (kernel threads), others (other programs), idle, stolen (by the
       hypervisor), and service if an HTTP service was used. These columns add up to the column `cores`. An unknown value
       is NaN. If lab, kernel or stolen is unknown, its CPU usage is included in others. If `cores` are those of
-      Docker's virtual machine, generator, lab and service ran outside it, and are not part of the sum.
+      Docker's virtual machine, generator, lab, service and a backend's process ran outside it, and are not in the sum.
     - disturbed (bool or None): whether others and stolen together exceeded 10 % of the cores.
     """
     usage_by_block = cpu_usage_by_block(run)
@@ -228,5 +229,5 @@ def _build_cpu_counters_from_samples(run: Run) -> CpuCounters | None:
         busy = np.cumsum(seconds * percent["value"].to_numpy() / 100 * host.cores)
         series[HOST, BUSY] = times, busy
         series[HOST, IDLE] = times, np.cumsum(seconds) * host.cores - busy
-    outside = checker.LOCAL_PROCESSES if host.engine_cores else ()
+    outside = (*checker.LOCAL_PROCESSES, *list_backend_processes(run)) if host.engine_cores else ()
     return CpuCounters(series, host.sampled_cores, blind=has_unmeasured_servers, outside=outside)

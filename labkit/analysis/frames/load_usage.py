@@ -12,6 +12,7 @@ import pandas as pd
 from labkit.analysis.frames import load_groups, node_time_series, request_table
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
 from labkit.analysis.frames.load_groups import RunsByTitle
+from labkit.analysis.frames.outside_backend import list_backend_processes
 from labkit.analysis.frames.resource_samples import resources, tabulate_resources_in_blocks
 from labkit.analysis.frames.row_helpers import filter_rows, group_by
 from labkit.errors import BadInput
@@ -116,9 +117,9 @@ class LoadUsage:
     @cached_property
     def server_cores(self) -> dict[str, float]:
         """The cores that each node and container, and Docker's proxy, used on the machine; empty if unknown."""
+        outside = () if self.is_generator_on_machine else (*LOCAL_PROCESSES, *list_backend_processes(self.run))
         if self.cpu is None or self.cpu.servers is None:  # Docker's counters may not cover one of the blocks
-            return {str(name): percent / 100 for name, percent in self.means["cpu_percent"].items()}
-        outside = () if self.is_generator_on_machine else LOCAL_PROCESSES
+            return {str(name): used / 100 for name, used in self.means["cpu_percent"].items() if name not in outside}
         return {name: cores for name, cores in self.cpu.servers.items() if name not in outside}
 
     def average(self, read: Callable[[LoadBlock], float | None]) -> float:

@@ -23,9 +23,8 @@ def label_nodes(loads: Iterable[pd.DataFrame]) -> dict[str, str]:
     for load in loads:
         for node, roles in load.groupby("node", sort=False)["role"]:
             changes = [role for role, _ in itertools.groupby(roles)]
-            sequences.setdefault(str(node), []).append(
-                "container" if "container" in changes else " → ".join(changes[-_MAX_ROLES:])
-            )
+            fixed = [role for role in ("container", "process") if role in changes]
+            sequences.setdefault(str(node), []).append(" → ".join(fixed or changes[-_MAX_ROLES:]))
     return {node: f"{node} ({'; '.join(dict.fromkeys(texts))})" for node, texts in sequences.items()}
 
 

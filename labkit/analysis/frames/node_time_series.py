@@ -11,6 +11,7 @@ import pandas as pd
 from labkit._internal.names import EXTERNAL_SUBSCRIBER_PREFIX
 from labkit.analysis.frames import block_timeline, http_service, node_outages, request_stats, request_table
 from labkit.analysis.frames.measured_blocks import has_only_samples
+from labkit.analysis.frames.outside_backend import list_backend_processes
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
 from labkit.analysis.frames.resource_samples import resources, tabulate_resources_in_blocks
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
@@ -154,12 +155,16 @@ def _build_frame_per_node(
     for container in (name for name in run.record.containers if name in sampled):
         down = _is_down(run, container, times_ns, probe="container")
         values = {name: average(container, name, reach_s * ~down) for name in _SAMPLED_METRICS}
-        columns = {"node": container, "role": np.where(down, "down", "container"), **values}
+        columns = {"node": container, "role": np.where(down, "down", _name_container_role(run, container)), **values}
         frames.append(bins.join(pd.DataFrame(columns, bins.index)))
     for slot in sorted(name for name in map(str, sampled) if name.startswith(EXTERNAL_SUBSCRIBER_PREFIX)):
         columns = {"node": slot, "role": "subscriber", **{name: average(slot, name) for name in _SAMPLED_METRICS}}
         frames.append(bins.join(pd.DataFrame(columns, bins.index)))
     return frames
+
+
+def _name_container_role(run: Run, name: str) -> str:
+    return "process" if name in list_backend_processes(run) else "container"
 
 
 def _average_in_bins(middles: Float64Array, samples: pd.DataFrame | None, reach_s: Float64Array) -> Float64Array:

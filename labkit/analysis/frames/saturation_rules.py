@@ -25,6 +25,7 @@ from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, CpusetUsage, LoadUsage, list_load_usages, list_titled_usages
 from labkit.analysis.frames.measured_blocks import has_only_samples, list_bottleneck_test_blocks
 from labkit.analysis.frames.observed_facts import ObservedFact, list_facts, list_run_facts
+from labkit.analysis.frames.outside_backend import describe_unmeasured_backend
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
 from labkit.results.checkers import offered_load
@@ -73,6 +74,7 @@ class Saturation:
         consumer: `node` in words, for the kind "machine".
         is_cpuset: whether a limit of the kind "quota" is a cpuset.
         failure_causes: the observed facts that explain the failed requests. The kind is then "unknown".
+        unmeasured_backend: the clause that says that the backend was not measured, or "".
     """
 
     kind: Kind
@@ -84,12 +86,14 @@ class Saturation:
     consumer: str = ""
     is_cpuset: bool = False
     failure_causes: tuple[ObservedFact, ...] = ()
+    unmeasured_backend: str = ""
 
     @property
     def text(self) -> str:
+        evidence = "; ".join(filter(None, [self.evidence, self.unmeasured_backend]))
         if not self.resource:
-            return f"The limit is unknown: {self.evidence}."
-        return f"The limit was {'' if self.is_proven else 'probably '}{self.resource}: {self.evidence}."
+            return f"The limit is unknown: {evidence}."
+        return f"The limit was {'' if self.is_proven else 'probably '}{self.resource}: {evidence}."
 
 
 def saturation(runs: RunsByTitle) -> pd.DataFrame:
@@ -147,6 +151,10 @@ def has_busy_generator(run: Run) -> bool:
 
 def find_saturation(load: LoadUsage) -> Saturation:
     """Apply the rules to one load."""
+    return replace(_apply_rules(load), unmeasured_backend=describe_unmeasured_backend(load.run))
+
+
+def _apply_rules(load: LoadUsage) -> Saturation:
     if not load.blocks:
         return _unknown(f"the trials of {load.run.experiment} are not a steady load")
     if failure := _find_observed_failure(load):
@@ -283,6 +291,8 @@ def _name_consumer(load: LoadUsage, name: str) -> str:
         return "other virtual machines"
     if name == LAB and load.run.record.concurrent_loads:  # Their generators are children of this process.
         return "labkit, with the generator of the concurrent load,"
+    if name == OTHER_PROGRAMS and describe_unmeasured_backend(load.run):
+        return "unmeasured processes"  # The backend may be one of them.
     return _CONSUMER_NAMES.get(name, name)
 
 

@@ -25,6 +25,7 @@ from labkit.analysis.frames import compared_loads, containers, metric_series, no
 from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.load_groups import LoadGroup, RunsByTitle
 from labkit.analysis.frames.measured_blocks import has_only_samples
+from labkit.analysis.frames.outside_backend import list_measured_backends
 from labkit.analysis.metric_definitions import METRICS
 from labkit.analysis.report.table_with_notes import TableWithNotes
 from labkit.analysis.statistics import compare
@@ -262,8 +263,15 @@ def _explain_missing_figures(rows: Sequence[_Row]) -> list[str]:
     for row in rows:
         name = "requests" if row.metric.column == "requests_per_s" else row.metric.name
         for load in row.list_unmeasured_loads():
-            names_by_reason.setdefault(_explain_missing_figure(load, row.node, row.metric), {})[name] = None
+            names_by_reason.setdefault(_explain_missing_row(load, row), {})[name] = None
     return [f"Not measured: {join_with_and(names)} ({reason})." for reason, names in names_by_reason.items()]
+
+
+def _explain_missing_row(load: ComparedLoad, row: _Row) -> str:
+    is_backend = any(row.node in list_measured_backends(each.run) for each in row.loads)
+    if is_backend and not load.list_roles(row.node):  # It may have run unseen.
+        return f"“{load.heading}” has no samples of {row.node}"
+    return _explain_missing_figure(load, row.node, row.metric)
 
 
 def _explain_missing_figure(load: ComparedLoad, node: str, metric: TableMetric) -> str:

@@ -10,11 +10,11 @@ import re
 import socket
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
-from typing import Any
 
 import psutil
 
 from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, make_text_remedy
+from labkit.clusters.system.socket_holders import iter_tcp_sockets
 from labkit.errors import BadInput, ClusterError
 
 HOST = "127.0.0.1"
@@ -44,21 +44,11 @@ def check_port_free(node: str, port: int, cluster: str = "", provider: str = DEF
 
 def _describe_listener(port: int) -> str:
     with contextlib.suppress(psutil.Error):
-        for pid, connection in _iter_tcp_connections():
+        for pid, connection in iter_tcp_sockets():
             if connection.laddr and connection.laddr.port == port and connection.status == psutil.CONN_LISTEN:
                 process = psutil.Process(pid) if pid else None
                 return f" by process {process.pid} ({process.name()})" if process else ""
     return ""
-
-
-def _iter_tcp_connections() -> Iterator[tuple[int | None, Any]]:
-    """Yield each visible TCP connection, after the pid of its process."""
-    try:
-        yield from ((connection.pid, connection) for connection in psutil.net_connections("tcp"))
-    except psutil.AccessDenied:  # on macOS, a user may list only the connections of their own processes
-        for process in psutil.process_iter():
-            with contextlib.suppress(psutil.Error):
-                yield from ((process.pid, connection) for connection in process.net_connections("tcp"))
 
 
 def read_port_range() -> range:

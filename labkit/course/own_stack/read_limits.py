@@ -8,6 +8,7 @@ from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.frames.load_usage import LoadUsage, list_load_usages
+from labkit.analysis.frames.outside_backend import list_backend_processes
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.frames.saturation_rules import OTHER_PROGRAMS, Saturation, find_saturation
 from labkit.analysis.summaries.html import render_inline_code
@@ -75,7 +76,12 @@ class ReadLimits:
             reason = f": {self._limits[unknown[0]].evidence}" if not clauses else ""
             parts.append(f"{'it' if clauses else 'The limit'} is unknown{self._name_loads(unknown)}{reason}")
         parts += [f"{query} scans a large table" for query in request_costs.list_scanning_queries(self._facts)]
+        parts += self._describe_unmeasured_backends()
         return " ".join([*self._describe_failure_causes(), "; ".join(parts) + "."])
+
+    def _describe_unmeasured_backends(self) -> list[str]:
+        by_clause = group_by(self._limits, lambda key: self._limits[key].unmeasured_backend)
+        return [f"{clause}{self._name_loads(keys)}" for clause, keys in by_clause.items() if clause]
 
     def _name_loads(self, keys: Sequence[tuple[str, str]]) -> str:
         """Return words such as " for get-user" or " before the move"; empty if `keys` are all loads."""
@@ -98,6 +104,12 @@ def _name_limit(limit: Saturation) -> str:
     return limit.resource
 
 
+def _lacks_spare_core(usage: LoadUsage, name: str) -> bool:
+    if not usage.is_generator_on_machine and name in list_backend_processes(usage.run):
+        return False  # The measured cores are those of Docker's virtual machine, which this backend does not use.
+    return usage.cpu is None or usage.cpu.idle < 1
+
+
 def _suggest_remedy(limit: Saturation, usage: LoadUsage, *, scans_table: bool) -> str:
     """Name what would raise a limit; "" if the limit is unknown, or if its figures suggest no remedy."""
     is_node = limit.node in usage.nodes
@@ -109,8 +121,8 @@ def _suggest_remedy(limit: Saturation, usage: LoadUsage, *, scans_table: bool) -
         case "quota":
             return "more replicas, or a higher quota" if is_node else f"a higher CPU limit for {limit.node}"
         case "one core":
-            has_spare_core = usage.cpu is not None and usage.cpu.idle >= 1
-            return f"more worker processes in {limit.node}" + ("" if has_spare_core else ", and cores for them")
+            cores = ", and cores for them" if _lacks_spare_core(usage, limit.node) else ""
+            return f"more worker processes in {limit.node}{cores}"
         case "generator":
             return "more load generators, which the option `processes` of `load_test` starts"
         case "machine" if limit.node != OTHER_PROGRAMS:

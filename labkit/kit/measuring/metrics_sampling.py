@@ -13,6 +13,8 @@ from labkit.clusters.connection_reuse import reuse_connections
 from labkit.clusters.providers.embedded.network import read_delays_ms
 from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
+from labkit.kit.measuring.outside_backend import find_outside_backend
+from labkit.loadgen.http_api.origin import Origin
 from labkit.metrics.container_probe import ContainerProbe
 from labkit.metrics.lag_tracker import read_initial_lags
 from labkit.metrics.log_recorder import record_server_logs
@@ -47,6 +49,10 @@ def sample_all_metrics(
     extra = extra_sources or ExtraMetricSources()
     pids = {GENERATOR: generators, **extra.pids}
     probes, ports = _create_container_probes(cluster)
+    backend = find_outside_backend(cluster, extra.api)
+    backend.store_in(run)
+    probes += backend.probes
+    ports.update(backend.published_ports)
     if probes:
         run.update(containers=[probe.node for probe in probes])
     lags = read_initial_lags(cluster)
@@ -192,12 +198,13 @@ class ExtraMetricSources:
 
     `pids` maps a name, which appears in the metrics like a node's name, to a list of pids. The caller may add pids to a
     list during sampling, and may remove a pid before its process exits. `mask_log` removes the workload's secrets
-    from the servers' log messages.
+    from the servers' log messages. `api` is the address of an HTTP load, whose backend is sampled too.
     """
 
     pids: Mapping[str, Sequence[int]] = dataclasses.field(default_factory=dict)
     probes: Sequence[Probe] = ()
     mask_log: Callable[[str], str] = str
+    api: Origin | None = None
 
 
 def label_container(name: str) -> str:

@@ -6,7 +6,7 @@ import datetime as dt
 import functools
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Any, Generic, TypedDict, TypeVar, cast
+from typing import Any, Generic, Literal, TypedDict, TypeVar, cast
 
 from pydantic import ConfigDict, Field, field_validator, model_validator
 
@@ -224,6 +224,15 @@ class ArmComparison(StoredModel):
         return "; ".join(map(str, self.differs))
 
 
+class OutsideBackend(StoredModel):
+    """The server behind an HTTP load's address, if that is not a container of the Compose project."""
+
+    kind: Literal["container", "process", "unmeasured"]
+    name: str = ""  # as in the samples and in `containers`; empty if it was not measured
+    reason: str = ""  # why it was not measured
+    may_be_in_project: bool = False  # whether an unidentified backend may be among the project's sampled containers
+
+
 class ContainerExit(StoredModel):
     """The exit of a node's or another container during a run, from Docker's events."""
 
@@ -285,7 +294,8 @@ class RunRecord(StoredModel, Generic[B]):
     cluster: str | None = None
     postgresql: PostgresqlInstallation | None = None
     nodes: list[ServerRoleAndSettings] = []
-    containers: list[str] = []  # the sampled containers of a Compose project, other than the nodes
+    outside_backend: OutsideBackend | None = None
+    containers: list[str] = []  # the sampled containers other than the nodes, and a measured `outside_backend`
     container_exits: list[ContainerExit] = []
     container_limits: dict[str, ContainerLimits] = {}  # only the nodes and containers that have a limit
     concurrent_loads: list[ConcurrentLoad] = []
@@ -342,6 +352,7 @@ class UpdatableRunFields(TypedDict, total=False):
     cluster: str
     postgresql: PostgresqlInstallation
     nodes: Sequence[ServerRoleAndSettings]
+    outside_backend: OutsideBackend
     containers: Sequence[str]
     container_exits: Sequence[ContainerExit]
     container_limits: Mapping[str, ContainerLimits]
