@@ -68,12 +68,13 @@ assert wait_until(try_to_send, 120, "the backend", interval_s=0.5).text == f"loc
 # The new backend takes the address of the killed primary, so both move.
 stack.synchronous("ANY", 1, deadline_s=120)
 old, address = stack.primary(), stack.primary().host
-with labkit.background_load(stack, request, vus=2):
+with labkit.background_load(stack, request, vus=2) as load:
     old.kill()
     backend.remove(force=True)
     backend = start_backend()
     assert read_networks(backend.id)[network]["IPAddress"] == address
     wait_until(lambda: b"GET /load" in backend.logs(), 120, "the load to follow the backend", interval_s=0.5)
+assert load.run.record.outside_backend.name == backend.name
 assert stack.failover() is not old
 assert stack.undo_failover(discard_writes=True) is old and old.host != address
 assert len(old.sql("TABLE pg_stat_replication")) == 2
