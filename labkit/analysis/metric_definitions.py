@@ -111,8 +111,8 @@ def _host(name: str, title: str, unit: str, column: str, hint: str, wide: str = 
     return MetricDefinition(name, title, unit, (column,), hint, nodes="host", wide=wide)
 
 
-_STEP_HINT = "A sudden jump between rounds means that the load or the machine changed."
-_DIP_HINT = "A dip may be a checkpoint, vacuum or another program."
+_STEP_HINT = "Look for sudden jumps between rounds."
+_DIP_HINT = "Compare any dip with the servers' charts."
 _ECDF_HINT = "The share of requests up to each latency. A steep curve means little variation; its flat end is the tail."
 _ACQUIRE_HINT = "If the wait is most of the latency, users queue for connections."
 _SERVICE_HINT = "Time spent using a connection."
@@ -122,14 +122,14 @@ _POOL_HINT = "If requests wait while connections are free, the service is too bu
 _POOL_WAIT_HINT = "The mean wait, as the service measured it."
 _CPU_HINT = "See which servers are busy. On one machine, replicas use the same cores as the primary."
 _NODE_LOAD_HINT = "The mean number of a node's tasks that were running or waiting for a core."
-_LOAD_AVERAGE_HINT = "It covers the whole host and lags by a minute, so it includes the previous arm."
+_LOAD_AVERAGE_HINT = "It covers the whole host and lags by a minute."
 _LIMIT_HINT = "Near 100 % a server has no CPU left."
 _THROTTLE_HINT = "Above zero, the limit slows the server."
 _GROWTH_HINT = "Memory usage should not grow under a constant load."
 _MEMORY_HINT = f"{_GROWTH_HINT} Each server keeps its own copy of a page."
-_CACHE_HINT = "The kernel's page cache. If it stays level, the data fits in memory."
+_CACHE_HINT = "The kernel's page cache."
 _READ_HINT = "Near zero while the data is cached."
-_WRITE_HINT = "Under a read load, writes come from hint bits, statistics and replication."
+_WRITE_HINT = "A server can write under a read load too."
 _TRAFFIC_HINT = "The servers receive requests and send responses."
 _LOOPBACK_HINT = "Traffic includes the loopback interface, if the system counts it."
 _LAG_HINT = "A read on a replica can be this stale. Without writes it should stay near zero."

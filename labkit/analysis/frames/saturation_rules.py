@@ -364,9 +364,12 @@ def _is_generator_doubtful(load: LoadUsage) -> bool:
 
 
 def _list_doubtful_quotas(load: LoadUsage) -> list[str]:
-    """List the serving nodes that came near their CPU quota, or whose use of it was not sampled."""
+    """List the serving nodes and containers that came near their CPU quota, or whose use of it was not sampled."""
     used = load.means["cpu_percent_of_limit"]
     limited = [node for node in load.blocks[0].nodes if node in load.quotas]
+    # An older run has no throttled periods, which would rule out the quota of a backend.
+    containers = [name for name in _select_serving_containers(load).index if name in load.quotas]
+    limited += [name for name in containers if math.isnan(load.throttled_shares[name])]
     return [node for node in limited if not used.get(node, math.nan) <= _NEAR_LIMIT_PERCENT]
 
 

@@ -80,6 +80,11 @@ def test_throttling_is_judged_by_periods_and_not_by_the_time_of_all_cpus(make_lo
     assert list(labkit.frames.saturation(run)["kind"]) == [kind]
 
 
+def test_a_backend_near_its_quota_is_not_ruled_out_without_throttled_periods(make_load):
+    run = make_load({"db": use(0.2), "api": use(1.6, throttled_seconds=0.8)}, quota=2)
+    assert "whether api reached the CPU quota" in labkit.frames.saturation(run)["text"].item()
+
+
 @pytest.mark.parametrize("consumer", ["others", "stolen", "lab"])
 def test_neither_stolen_time_nor_a_concurrent_load_is_other_programs(make_load, consumer):
     run = make_load({"db": use(1)}, host_cpu=LAPTOP.with_changes(idle=0.0, **{consumer: 14.5}))

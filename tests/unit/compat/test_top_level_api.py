@@ -94,7 +94,7 @@ def test_dir_lists_a_small_subset_of_the_public_names() -> None:
 
 
 def test_a_pickled_summary_gets_the_defaults_of_newer_fields() -> None:
-    answer = labkit.open_run("sample").answer
+    answer = labkit.Answer(question="How fast?", says="100 requests/s.", short="100/s")
     older = answer.model_copy()
     del vars(older)["conditions"]
     assert repr(pickle.loads(pickle.dumps(older))) == repr(answer)
