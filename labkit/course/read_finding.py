@@ -119,7 +119,7 @@ def chart_loads(loads_by_query: Mapping[str, Sequence[ComparedLoad]]) -> Chart:
             throughput.append(_build_bar(label, tone, loads[0], load, "requests_per_s"))
             latency.append(replace(_build_bar(label, tone, loads[0], load, "p50_ms"), small=p99))
     runs = [run for loads in loads_by_query.values() for load in loads for run in load.runs]
-    setup = ", ".join(dict.fromkeys(map(describe_load, runs)))
+    setup = " or ".join(dict.fromkeys(map(describe_load, runs)))
     if any(map(disturbed_blocks, runs)):
         setup += "; disturbed, see warnings"
     has_intervals = any(bar.low is not None for bar in throughput)

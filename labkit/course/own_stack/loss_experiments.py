@@ -47,6 +47,7 @@ class LossExperiments(ReadLoads):
     """The part of `StackLab` for the kills, which follow the read loads."""
 
     describe_failover = staticmethod(failover_evidence.describe_failover)
+    _last_experiment: tuple[object, ...] = ()
 
     @contextlib.contextmanager
     def prepare_kill(self, stack: ComposeCluster, api: BackendApi, mode: str) -> Iterator[PlannedKill | None]:
@@ -54,13 +55,13 @@ class LossExperiments(ReadLoads):
 
         Afterwards, this undoes the failover if that is allowed, or restarts the primary if nothing was promoted. It
         then restores the replication settings, and displays the result. If the lab has finished its kills and the old
-        primary is down, it yields None, and displays the stored result.
+        primary is down, or if only the next experiment has failed, it yields None, and displays the stored result.
 
         Raises ClusterError before any change if the read loads are unfinished, or if the failover would fail.
         """
         from IPython.display import Markdown, display  # the slim distribution has no IPython
 
-        is_stored = self.has_finished_kills(stack)
+        is_stored = self.has_finished_kills(stack) or self._resumes_after(mode)
         if not is_stored:
             self._check_before_kill(stack)
         if mode not in self.modes:  # the check omits the first experiment if the primary cannot restart
@@ -73,7 +74,19 @@ class LossExperiments(ReadLoads):
         else:
             with self._keep_settings(stack, mode), self._recover_afterwards(stack, api, mode) as kill:
                 yield kill
+            self._last_experiment = self._identify_experiment(mode)
         show_result(self.open_run(mode), mode, self.describe_audit(mode))
+
+    def _identify_experiment(self, mode: str) -> tuple[object, ...]:
+        return mode, self.open_run("after").id, self._parameters.get("writers"), self._parameters.get("write_s")
+
+    def _resumes_after(self, mode: str) -> bool:
+        """Return whether only the experiment after this one failed, as when the first kill has ended the backend."""
+        if mode == self.modes[-1] or not self._last_experiment:
+            return False
+        if is_finished := self._last_experiment == self._identify_experiment(mode):
+            print_notice("The first experiment has finished, so the lab shows its result, and goes on with the second.")
+        return is_finished
 
     @contextlib.contextmanager
     def _recover_afterwards(self, stack: ComposeCluster, api: BackendApi, mode: str) -> Iterator[PlannedKill]:

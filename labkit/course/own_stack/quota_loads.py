@@ -100,10 +100,10 @@ class QuotaLoads(ReadLoads):
 
     def _explain_missing_quota(self, first_loads: Mapping[str, Run]) -> str:
         """Say why no pair of loads with a quota has followed `first_loads`; "" if the user did not ask for one."""
-        if not self._may_limit_nodes():
-            return ""
         if reason := get_load_facts(read_run(first_loads[QUERIES[0]].path)).get(_SKIP_REASON):
             return str(reason)
+        if not self._may_limit_nodes():
+            return ""
         step = "after" if self._open_quota_runs(first_loads) else "before"
         return f"The load with a CPU quota {step} the move was not run, or was interrupted."
 
