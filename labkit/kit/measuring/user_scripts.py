@@ -178,21 +178,25 @@ def validate_and_route_scripts(
 def _validate_and_route_with_primary(
     p: WorkloadOrScriptParameters, primary: Node, nodes: Sequence[Node], serving: Mapping[Arm, ServingNodes]
 ) -> tuple[ScriptWorkload, Mapping[Arm, ServingNodes]]:
-    writable = {node for node in nodes if node.is_standalone and node.role() == "primary"}
-    # An arm of writable standalone nodes, such as a subscriber, runs its writes itself.
-    routed = {arm: arm_nodes for arm, arm_nodes in serving.items() if not writable.issuperset(arm_nodes.nodes)}
-    replicas = {node.name for arm_nodes in routed.values() for node in arm_nodes.nodes} - {primary.name}
+    routed = _select_arms_that_write_to_primary(nodes, serving)
+    with_replicas = [arm for arm in routed if any(node.name != primary.name for node in routed[arm].nodes)]
     first = nodes[0] if nodes and all(node.is_standalone for node in nodes) else primary
     load, write_messages = _validate_scripts(p, first, [node for node in nodes if node.name != first.name])
-    if replicas and all(load.script_write_flags):
-        arms = ", ".join(
-            str(arm) for arm, arm_nodes in routed.items() if {node.name for node in arm_nodes.nodes} & replicas
-        )
+    if with_replicas and all(load.script_write_flags):
+        arms = ", ".join(map(str, with_replicas))
         raise BadInput(write_messages, remedy=make_text_remedy(f"omit arms with replicas, which are read-only: {arms}"))
-    if replicas and write_messages:
+    if with_replicas and write_messages:
         serving = {**serving, **{arm: _split_reads_and_writes(arm_nodes, primary) for arm, arm_nodes in routed.items()}}
         check_connection_counts(p, serving)
     return load, serving
+
+
+def _select_arms_that_write_to_primary(
+    nodes: Sequence[Node], serving: Mapping[Arm, ServingNodes]
+) -> dict[Arm, ServingNodes]:
+    """Omit each arm of writable standalone nodes, such as a subscriber, because it runs its writes itself."""
+    writable = {node for node in nodes if node.is_standalone and node.role() == "primary"}
+    return {arm: arm_nodes for arm, arm_nodes in serving.items() if not writable.issuperset(arm_nodes.nodes)}
 
 
 def validate_session_scripts(p: ScriptParameters, cluster: Cluster) -> ScriptWorkload:
