@@ -20,6 +20,7 @@ from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import OfferedProviderName
 from labkit.course import memory_limit
 from labkit.course.own_stack.capacity import MAX_AUTO_USERS
+from labkit.course.own_stack.discovery.backend_api import ADDED_PARAMETERS
 from labkit.course.own_stack.example_stack import DEFAULT_URL
 from labkit.course.own_stack.lab_project import find_mode_and_consent_problems
 from labkit.errors import BadInput, LabkitError
@@ -234,6 +235,7 @@ class OwnStackLab(LabParameters):
         "write_s": "seconds of writing before any failure",
     }
     setup_parameters = ("project",)
+    added_parameters = ADDED_PARAMETERS
     can_resume = True
 
     project: Any = None
@@ -241,6 +243,8 @@ class OwnStackLab(LabParameters):
     url: str | None = None
     login_json: Any = None
     search_query: Any = None
+    search_method: Any = None
+    search_json: Any = None
     register_json: Any = None
     vus: int = _load_option("vus", 1000, low=1)
     duration_s: float = _load_option("duration_s", 20)
@@ -276,7 +280,14 @@ class OwnStackLab(LabParameters):
         is_list = isinstance(self.project, list | tuple) and all(isinstance(name, str) for name in self.project)
         if self.project and not (is_list or isinstance(self.project, str | os.PathLike)):
             problems.append("project: expected a name, a folder or a list of containers; pass digits with papermill -r")
+        return problems + self._find_request_problems()
+
+    def _find_request_problems(self) -> list[str]:
+        problems = []
+        if self.search_method is not None and str(self.search_method).upper() not in ("GET", "POST"):
+            problems.append('search_method: expected "GET" or "POST", or None to let the lab find it')
         not_dicts = {
+            "search_json": self.search_json and not isinstance(self.search_json, Mapping),
             "login_json": self.login_json is not None and not isinstance(self.login_json, Mapping),
             "search_query": self.search_query and not isinstance(self.search_query, Mapping | list | tuple),
             "register_json": isinstance(self.register_json, str) and self.register_json.lstrip().startswith("{"),

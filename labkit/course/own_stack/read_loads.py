@@ -145,7 +145,7 @@ class ReadLoads(LabProject):
         return {
             "rows": self.count_rows(stack, api),
             "indexes": zlib.crc32(str(indexes).encode()),
-            "requests": zlib.crc32(self.mask(" ".join(api.paths.values())).encode()),
+            "requests": api.compute_read_checksum(),
         }
 
     def _warn_about_changes(self, vus: int) -> None:

@@ -2,15 +2,19 @@
 
 import contextlib
 import json
+import zlib
 from types import SimpleNamespace
+from unittest.mock import Mock
+from urllib.parse import urlencode, urlsplit
 
 import psycopg
 import pytest
 
 import labkit
-from labkit.course.own_stack.discovery import backend_location
+from labkit.course.own_stack import lab_project
+from labkit.course.own_stack.discovery import backend_location, rejected_requests
 from labkit.course.own_stack.discovery.api_discovery import find_api
-from labkit.course.own_stack.discovery.backend_api import API_PARAMETERS
+from labkit.course.own_stack.discovery.backend_api import API_PARAMETERS, BackendApi
 from labkit.course.own_stack.discovery.openapi import fetch_routes
 from labkit.course.own_stack.discovery.rejected_requests import wait_for_backend
 from labkit.course.own_stack.discovery.sample_values import make_value
@@ -361,3 +365,81 @@ def test_wait_outlasts_a_restart_but_not_a_rejection():
     statuses = iter([503, 422])
     with serve(lambda *_: (next(statuses, 200), {})) as url, pytest.raises(labkit.BadInput, match="status 422"):
         wait_for_backend(lambda: [labkit.http(url).get("/user")])
+
+
+def move_search_to_body(backend, method):
+    """Make a backend take the names in a JSON body. Its document also offers other lists and searches."""
+    respond, write_document = backend.respond, backend.write_document
+    body = {"content": {"application/json": {"schema": {"properties": {name: {} for name in backend.search.split()}}}}}
+    paths = {
+        "/user/search": {method.lower(): {"requestBody": body}},
+        "/users": {"get": {}},
+        "/post/search": {"get": {}},
+    }
+
+    def respond_to_body(sent_method, target, headers, text):
+        if urlsplit(target).path != "/user/search":
+            return respond(sent_method, target, headers, text)
+        if sent_method != method or not text:
+            return 405, "expected another method, or a body"
+        return respond("GET", f"/user/search?{urlencode(json.loads(text))}", headers, "")
+
+    backend.respond = respond_to_body
+    backend.write_document = lambda: write_document() | {"paths": write_document()["paths"] | paths}
+    return backend
+
+
+@pytest.mark.parametrize("method", ["POST", "GET"])
+@pytest.mark.parametrize("document", ["/openapi.json", ""])
+def test_search_with_a_body_is_found_or_stated(servers, start, method, document, capsys):
+    given = start(move_search_to_body(Backend(document=document, search="givenName familyName"), method))
+    body, pasted = {"givenName": "{first}", "familyName": "{last}"}, {}
+    if not document:
+        with pytest.raises(labkit.BadInput, match="search_json and search_method"):
+            find_api(servers, given)
+        given |= {"search_json": body, "search_method": method.lower()}
+    exec(str(find_api(servers, given)), {}, pasted)
+    api, request = find_api(servers, pasted), f"{method} /user/search {json.dumps(body)}"
+    assert list(api.tabulate_reads()["request"]) == ["GET /user/get/{id}", request]
+    search = api.define_reads()[1]
+    assert search.read_only
+    assert search.send().json()
+    assert not capsys.readouterr().out
+    assert api.paths["search-users"] == "/user/search"  # A saved copy shows this as a GET.
+    assert request in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("path", ["/users", "/post/search"])
+def test_other_post_route_is_no_search(path):
+    with serve(lambda *_: (200, {"paths": {path: {"post": {}}}})) as url:
+        assert "search" not in fetch_routes(labkit.http(url))
+
+
+def test_checksum_covers_method_and_body_but_no_secret():
+    def define(**given):
+        return BackendApi({"get_path": "/u/{id}", "search_path": "/s", "search_query": {"q": "{last}"}} | given)
+
+    assert define(search_json={}).compute_read_checksum() == zlib.crc32(b"/u/{id} /s?q={last}")
+    apis = [define(), define(search_method="POST"), define(search_json={"a": 1}), define(search_json={"a": 2})]
+    assert len({api.compute_read_checksum() for api in apis}) == len(apis)
+    first, second = (define(search_json={"auth": [{"token": token}]}) for token in ("hunter2", 1234))
+    assert first.compute_read_checksum() == second.compute_read_checksum()
+    assert "hunter2" not in first.tabulate_reads().to_csv()
+
+
+def test_lab_waits_for_its_own_restart_and_announces_each_wait(servers, start, monkeypatch):
+    backend, notices = Backend(), []
+    respond = backend.respond
+    backend.respond = lambda *request: respond(*request) if notices else (503, "starting")
+    monkeypatch.setattr(backend_location, "_STARTUP_S", 0)
+    monkeypatch.setattr(rejected_requests, "_NOTICE_AFTER_S", 0.5)
+    monkeypatch.setattr(rejected_requests, "print_notice", notices.append)
+    monkeypatch.setattr(lab_project, "saved_settings", Mock())
+    saved_copy = {"In": ['cluster_name = "lab"'], "search_method": "the tag of a job", "move_reads_back": "true"}
+    api = labkit.StackLab("mine", None, "both", allow_undo=False, example="")._find_api(
+        servers, start(backend) | saved_copy
+    )
+    assert api.search_method == "GET"
+    assert "60 s" in notices.pop()
+    assert wait_for_backend(api.define_reads)
+    assert len(notices) == 1

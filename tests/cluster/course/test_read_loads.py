@@ -53,7 +53,9 @@ def api():
 
         server.RequestHandlerClass = Handler
         reads = [labkit.http(server.url).get(path, name=query) for query, path in paths.items()]
-        yield types.SimpleNamespace(routes=routes, paths=paths, table="users", define_reads=lambda: reads)
+        yield types.SimpleNamespace(
+            routes=routes, compute_read_checksum=lambda: 0, table="users", define_reads=lambda: reads
+        )
 
 
 @pytest.fixture

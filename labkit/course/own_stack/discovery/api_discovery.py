@@ -1,4 +1,4 @@
-"""Finds lab 4's parameters by trying requests. Only one registration route and one login route receive a POST."""
+"""Finds lab 4's parameters by trying requests. Only the registration, the login and the search receive a POST."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ from labkit.course.own_stack.discovery.state import Discovery
 from labkit.errors import BadInput
 
 
-def find_api(stack: ComposeCluster, given: Mapping[str, Any]) -> BackendApi:
-    """Find each of API_PARAMETERS that is missing or None, and try the requests. Raises BadInput with all problems."""
+def find_api(stack: ComposeCluster, given: Mapping[str, Any], startup_s: float = 0) -> BackendApi:
+    """Find each of API_PARAMETERS that is missing or None, and try the requests. Raises BadInput with all problems.
+
+    `startup_s` is the time that a backend gets if it has just been restarted.
+    """
     api = BackendApi(given)
     texts = {name: value for name, value in api.given.items() if not name.endswith(("_json", "_query"))}
     if wrong := [name for name, value in texts.items() if value and not isinstance(value, str)]:
@@ -26,7 +29,7 @@ def find_api(stack: ComposeCluster, given: Mapping[str, Any]) -> BackendApi:
     primary = stack.primary()
     with primary.session() as connection:
         discovery = Discovery(primary, connection, api)
-        location, discovery.routes = locate_backend(stack, api.given, api.users)
+        location, discovery.routes = locate_backend(stack, api.given, api.users, startup_s)
         document_path = next((route.document_path for route in discovery.routes.values()), "")
         api.propose(table=discovery.table.name, openapi_path=document_path, **location)
         if api.openapi_path and not discovery.routes:

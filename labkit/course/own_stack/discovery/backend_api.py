@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import base64
+import json
 import re
+import zlib
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlencode
 
 import pandas as pd
 
-from labkit._internal.secret_masking import SECRET_HTTP_FIELD, SECRET_PARAMETERS
+from labkit._internal.progress import print_notice
+from labkit._internal.secret_masking import SECRET_HTTP_FIELD, SECRET_PARAMETERS, mask_secrets, redact_passwords
 from labkit.course.own_stack.discovery.openapi import Encoding
 from labkit.errors import BadInput
 from labkit.kit.http_api import ApiRequest, HttpApi, http
-from labkit.loadgen.http_api.templates import format_query
+from labkit.loadgen.http_api.templates import convert_to_json_value, format_query
 from labkit.results.key_log import find_field
 
+ADDED_PARAMETERS = ("search_method", "search_json")
+"""The parameters that copies of the lab from labkit 0.9 and earlier lack."""
 API_PARAMETERS = (
     *("url", "table", "key_column", "users_sql", "login_url", "login_path", "login_json", "token_field"),
     *("token_header", "basic_auth", "get_path", "search_path", "search_query", "register_path", "register_json"),
-    *("key_field", "sent_key_field", "openapi_path"),
+    *("key_field", "sent_key_field", "openapi_path", *ADDED_PARAMETERS),
 )
 SEEDED_LOGIN = {"id": None, "password": "secret"}  # None stands for the first sampled user's id
 _NEW_USER_FIELD = re.compile(r"\{new\.([\w.-]+)\}")
@@ -37,20 +42,39 @@ def encode_fields(path: str, fields: Any, encoding: Encoding) -> tuple[str, dict
     return path + ("&" if "?" in path else "?") + format_query(fields), {}
 
 
+def _mask_fields(value: Any) -> Any:
+    """Mask the secret fields of a JSON value, whatever their type."""
+    if isinstance(value, Mapping):
+        return {name: "***" if SECRET_HTTP_FIELD.search(name) else _mask_fields(item) for name, item in value.items()}
+    return [_mask_fields(item) for item in value] if isinstance(value, list) else value
+
+
+def _mask_text(text: str) -> str:
+    return mask_secrets(redact_passwords(text))
+
+
 class BackendApi:
-    """Has each of API_PARAMETERS as an attribute. `str()` returns them as a block for the lab's first cell."""
+    """Your backend's address and requests; from `lab.find_backend`.
+
+    Each parameter that lab 4 can find is an attribute, such as `api.url`, `api.table` and `api.key_column`.
+    `print(api)` shows them as lines that you can paste into the lab's first cell.
+    """
 
     url = table = key_column = users_sql = get_path = search_path = register_path = key_field = sent_key_field = ""
     login_url = login_path = basic_auth = openapi_path = ""
     token_field, token_header = "token", "Authorization"
     login_encoding: Encoding = "json"
     register_encoding: Encoding = "json"
+    search_method = "GET"
     search_query: Any = None
+    search_json: Any = None
     register_json: Any = None
     users: pd.DataFrame
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         self.given = {name: given[name] for name in API_PARAMETERS if given.get(name) is not None}
+        if isinstance(method := self.given.get("search_method"), str):
+            self.given["search_method"] = method.upper()
         self.login_json: Mapping[str, Any] = {}
         self.new_user: dict[str, Any] = {}  # the fields and the id of a user that the lab has registered
         self.propose()
@@ -69,9 +93,37 @@ class BackendApi:
 
     @property
     def paths(self) -> dict[str, str]:
-        """The paths of the two reads, by request name."""
-        query = "?" + urlencode(self.search_query, safe="{}") if self.search_query else ""
-        return {"get-user": self.get_path, "search-users": self.search_path + query}
+        """The paths of the two reads, by request name. Saved copies of the lab show each as a GET without a body."""
+        if self.search_method != "GET" or self.search_json:
+            request = self.tabulate_reads()["request"]["search-users"]
+            print_notice(f"This copy of the lab shows a plain GET, but search-users is {request}", in_hand_in=True)
+        return {"get-user": self.get_path, "search-users": self._search_target}
+
+    @property
+    def _search_target(self) -> str:
+        return self.search_path + ("?" + urlencode(self.search_query, safe="{}") if self.search_query else "")
+
+    def describe_search(self) -> str:
+        """Return the path and the query of search-users, followed by its body with the secret fields masked."""
+        if not self.search_json:
+            return self._search_target
+        body = _mask_fields(convert_to_json_value(self.search_json))
+        return f"{self._search_target} {json.dumps(body, ensure_ascii=False)}"
+
+    def tabulate_reads(self) -> pd.DataFrame:
+        """Return a table of the two read requests, with method, path and body. Passwords and tokens are masked."""
+        requests = {
+            "get-user": f"GET {self.get_path}",
+            "search-users": f"{self.search_method} {self.describe_search()}",
+        }
+        return pd.DataFrame({"request": {name: _mask_text(text) for name, text in requests.items()}}).rename_axis(
+            "query"
+        )
+
+    def compute_read_checksum(self) -> int:
+        """Return a checksum of the masked reads. It omits the method GET, as the checksums in stored runs do."""
+        method = "" if self.search_method == "GET" else f"{self.search_method} "
+        return zlib.crc32(_mask_text(f"{self.get_path} {method}{self.describe_search()}").encode())
 
     @property
     def is_form_login(self) -> bool:
@@ -103,10 +155,16 @@ class BackendApi:
     def define_reads(self) -> list[ApiRequest]:
         """Log in, and return the requests get-user and search-users."""
         api = self.log_in()
-        return [api.get(self.fill(path), self.users, name=name) for name, path in self.paths.items()]
+        return [api.get(self.fill(self.get_path), self.users, name="get-user"), self.define_search(api, self.users)]
+
+    def define_search(self, session: HttpApi, users: pd.DataFrame) -> ApiRequest:
+        """Return the request search-users, which counts as a read even if it is a POST."""
+        define = session.post if self.search_method == "POST" else session.get
+        body = self.fill(self.search_json) or None
+        return define(self.fill(self._search_target), users, name="search-users", json=body, read_only=True)
 
     def define_writes(self) -> list[ApiRequest]:
-        """Log in, and return the registration."""
+        """Log in, and return a list with the request that registers a user."""
         key, sent_key = (None, self.sent_key_field) if self.sent_key_field else (self.key_field, None)
         path, body = encode_fields(self.register_path, self.register_json, self.register_encoding)
         return [self.log_in().post(path, self.users, name="register", key=key, sent_key=sent_key, **body)]

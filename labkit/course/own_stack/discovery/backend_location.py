@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import time
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlsplit
@@ -12,9 +13,9 @@ from urllib.parse import urlsplit
 import pandas as pd
 
 from labkit.clusters.providers.compose.cluster import ComposeCluster
-from labkit.clusters.providers.compose.project import find_address
 from labkit.clusters.waiting import becomes_true_within
 from labkit.course.own_stack.discovery.backend_api import SEEDED_LOGIN, BackendApi
+from labkit.course.own_stack.discovery.backend_ports import list_client_urls, list_project_urls
 from labkit.course.own_stack.discovery.openapi import (
     COMMON_PREFIXES,
     COURSE_PATHS,
@@ -25,65 +26,105 @@ from labkit.course.own_stack.discovery.openapi import (
     match_names,
     probe,
 )
+from labkit.course.own_stack.discovery.rejected_requests import announce_long_wait
 from labkit.course.own_stack.example_stack import DEFAULT_URL
 from labkit.errors import BadInput, LabkitError, LoadError
 from labkit.kit.http_api import HttpApi, http
 
 _STARTUP_S = 3
-_OTHER_IMAGE = re.compile(
-    r"(.*/)?(grafana|adminer|pgadmin4|redis|valkey|prometheus|cadvisor|.*exporter|pgbouncer|pgpool|etcd|rabbitmq)([:@].*)?"
-)
-_OTHER_PORTS = (2181, 2379, 3301, 3306, 5432, 5433, 5672, 6379, 6432, 9092, 11211, 27017)
+_WAIT_ADVICE = "Check its log. If it already runs, interrupt this cell, and set url to its address."
 
-
-def _list_urls(stack: ComposeCluster) -> tuple[list[str], bool]:
-    """Return the published ports that may be the backend's, and whether it may run on the host instead."""
-    urls, may_be_on_host = [], True
-    for service in stack.containers.values():
-        container = service.container()
-        config, host_config = container.attrs["Config"], container.attrs["HostConfig"]
-        ports = config.get("ExposedPorts") if host_config["NetworkMode"] == "host" else host_config["PortBindings"]
-        for port in (int(name.removesuffix("/tcp")) for name in ports or () if name.endswith("/tcp")):
-            if port not in _OTHER_PORTS and not _OTHER_IMAGE.fullmatch(config["Image"]):
-                may_be_on_host &= "haproxy" in config["Image"]  # HAProxy often balances only the database.
-                if container.status == "running" and (address := find_address(container, port)):
-                    urls.append(("http://[{}]:{}" if ":" in address[0] else "http://{}:{}").format(*address))
-    return sorted(urls, key=lambda url: url != DEFAULT_URL), may_be_on_host
+_Location = tuple[dict[str, str], dict[str, Route]]
 
 
 def locate_backend(
-    stack: ComposeCluster, given: Mapping[str, Any], users: pd.DataFrame
-) -> tuple[dict[str, str], dict[str, Route]]:
+    stack: ComposeCluster, given: Mapping[str, Any], users: pd.DataFrame, startup_s: float = 0
+) -> _Location:
     """Return the parameters `url` and `*_path`, and the documented routes. Raises BadInput."""
-    found: list[tuple[dict[str, str], dict[str, Route]]] = []
-    failures: dict[str, str] = {}
+    search, deadline_s = _BackendSearch(stack, given, users), max(startup_s, _STARTUP_S)
+    with announce_long_wait("the backend to respond after move_reads_back", startup_s, _WAIT_ADVICE):
+        becomes_true_within(search.poll, deadline_s, interval_s=1)
+    if search.location is None and "url" not in given:
+        search.try_clients()
+    if search.location is None:
+        waited = f" within {startup_s:g} s" if startup_s else ""
+        reason = f"found no backend{waited}; start it, or set url to its address"
+        raise BadInput("\n    ".join([reason, *search.failures.values()]))
+    return search.location
 
-    def is_found() -> bool:
-        urls, may_be_on_host = ([given["url"]], False) if "url" in given else _list_urls(stack)
-        for url in [*urls, DEFAULT_URL] if may_be_on_host else urls:
-            routes: dict[str, Route] = {}
-            try:
-                routes = _fetch_routes_of_url(url, given.get("openapi_path"))
-                paths, is_known = _choose_paths(url, routes, given, users)
-                failures[url] = f"{url} does not seem to serve this project's users"
-                if not routes:
-                    failures[url] += f": {NO_DOCUMENT}"
-                # The last resort is a server whose login hides which routes exist.
-                is_candidate = is_known or (url == DEFAULT_URL and probe(http(url).get("/")).status in (401, 403))
-                if is_candidate and (url in urls or _knows_users(given, paths, routes, users)):
-                    found.append((paths, routes))
-                    if is_known:
-                        return True
-            except LabkitError as error:
-                failures[url] = str(error)
-                if "url" in given and isinstance(error, LoadError):  # It may respond only on its own routes.
-                    found.append((_list_paths(url, routes, users)[""], routes))
-        return False
 
-    becomes_true_within(is_found, _STARTUP_S, interval_s=1)
-    if not found:
-        raise BadInput("\n    ".join(["found no backend; start it, or set url to its address", *failures.values()]))
-    return found[-1]
+class _BackendSearch:
+    """Tries the project's ports, the host's port 8080, and the ports of the primary's clients, in that order."""
+
+    def __init__(self, stack: ComposeCluster, given: Mapping[str, Any], users: pd.DataFrame) -> None:
+        self._stack, self._given, self._users = stack, given, users
+        self._started = time.monotonic()
+        self._responding: dict[str, _Location] = {}
+        self._has_tried_hidden_login = False
+        self.location: _Location | None = None
+        self.failures: dict[str, str] = {}
+
+    def poll(self) -> bool:
+        """Try each address once, and set `location`. Return whether the search is over. Raises BadInput."""
+        if "url" in self._given:
+            return self._accept(self._identify(self._given["url"]))
+        urls, may_be_on_host = list_project_urls(self._stack)
+        if any(self._accept(self._identify(url)) for url in sorted(urls, key=lambda url: url != DEFAULT_URL)):
+            return True
+        if DEFAULT_URL in urls and self._accept(self._find_hidden_routes()):
+            return time.monotonic() - self._started >= _STARTUP_S  # another service may still identify itself
+        if may_be_on_host:
+            return self._try_host()
+        # A service that is still starting takes precedence over a backend outside the project.
+        return bool(urls) and self._responding.keys() >= set(urls) and self.try_clients()
+
+    def try_clients(self) -> bool:
+        """Accept the only API among the primary's clients. Raises BadInput if there are several."""
+        found = {url: location for url in list_client_urls(self._stack) if (location := self._identify(url))}
+        if len(found) > 1:
+            raise BadInput(f"found several backends that use the primary; set url to one of {', '.join(found)}")
+        return self._accept(next(iter(found.values()), None))
+
+    def _try_host(self) -> bool:
+        identified = self._identify(DEFAULT_URL)
+        if self._accept_if_users_match(identified) or self.try_clients():
+            return True
+        if identified or self._has_tried_hidden_login or not (hidden := self._find_hidden_routes()):
+            return False
+        self._has_tried_hidden_login = True
+        return self._accept_if_users_match(hidden)
+
+    def _accept(self, location: _Location | None) -> bool:
+        self.location = location or self.location
+        return location is not None
+
+    def _accept_if_users_match(self, location: _Location | None) -> bool:
+        return location is not None and _knows_users(self._given, *location, self._users) and self._accept(location)
+
+    def _identify(self, url: str) -> _Location | None:
+        """Return a server's routes if GET requests show that it is a backend for users."""
+        routes: dict[str, Route] = {}
+        self._responding.pop(url, None)
+        try:
+            routes = _fetch_routes_of_url(url, self._given.get("openapi_path"))
+            paths, is_known = _choose_paths(url, routes, self._given, self._users)
+        except LabkitError as error:
+            self.failures[url] = str(error)
+            if "url" in self._given and isinstance(error, LoadError):  # It may respond only on its own routes.
+                self.location = _list_paths(url, routes, self._users)[""], routes
+            return None
+        self._responding[url] = paths, routes
+        self.failures[url] = f"{url} does not seem to serve this project's users"
+        if not routes:
+            self.failures[url] += f": {NO_DOCUMENT}"
+        return (paths, routes) if is_known else None
+
+    def _find_hidden_routes(self) -> _Location | None:
+        """Return the last resort: the likely routes of a server on port 8080 whose login hides which routes exist."""
+        with contextlib.suppress(LabkitError):
+            if DEFAULT_URL in self._responding and probe(http(DEFAULT_URL).get("/")).status in (401, 403):
+                return self._responding[DEFAULT_URL]
+        return None
 
 
 def _fetch_routes_of_url(url: str, document_path: str | None) -> dict[str, Route]:

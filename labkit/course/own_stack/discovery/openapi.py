@@ -16,6 +16,7 @@ from labkit.results.key_log import find_field
 FIRST_NAME, LAST_NAME = "(first|given|fore|f)name.*|first|name", "(last|second|sur|family|l)name.*|last"
 LOGIN_NAME, PASSWORD = "username|login|nick(name)?|(user)?e?mail(address)?|phone(number)?", ".*(passw|pwd).*|pass"
 USERS = "(user|profile|account|person|people|member|customer)s?"
+SEARCH_TEXT = "q|query|search|term|text"
 COURSE_PATHS = {"register": "/user/register", "login": "/login", "get": "/user/get/{id}", "search": "/user/search"}
 COMMON_PREFIXES = ("", "/api", "/api/v1", "/v1")
 NO_DOCUMENT = (
@@ -34,11 +35,12 @@ _DOCUMENTS = (
 )
 # drf-spectacular serves YAML unless the request prefers JSON.
 _ACCEPT_JSON = {"Accept": "application/json, application/vnd.oai.openapi+json, */*;q=0.1"}
+_USER_SEARCHES = (f"{USERS}/(search|find)", f"(search|find)/?{USERS}")
 _ROUTES = {  # the method, and the ends of likely paths, best first
     "register": ("post", "user/register", "(register|registration|signup)(/?user)?", f"{USERS}(/create)?|createuser"),
     "login": ("post", "login|signin", "(access)?token|auth(enticate)?|sessions?"),
     "get": ("get", r"user/get/{\w+}", rf"(get)?{USERS}(/get\w*|/(by)?id)?/{{\w+}}", f"{USERS}/get|getuser"),
-    "search": ("get", f"{USERS}/(search|find)", f"(search|find)/?{USERS}", USERS, "search"),
+    "search": ("get", *_USER_SEARCHES, USERS, "search"),
 }
 _OTHER_PURPOSE = re.compile("(?i)admin|bulk|batch|generat|seed|import|fake|random|refresh|reset")
 
@@ -56,6 +58,9 @@ class Route:
     base_path: str = ""
     is_query: bool = False
     document_path: str = ""
+    method: str = "GET"
+    has_json_body: bool = False
+    query_schema: dict[str, Any] = field(default_factory=dict)
 
     @property
     def encoding(self) -> Encoding:
@@ -121,7 +126,21 @@ def _fetch_document_routes(api: HttpApi, path: str) -> dict[str, Route]:
 
 
 def _find_route(document: Any, role: str) -> Route | None:
-    method, *endings = _ROUTES[role]
+    route = _match_route(document, role, *_ROUTES[role])
+    if role != "search" or (route and _searches_users(route)):
+        return route
+    # The path must name a search, because POST /users would register a user.
+    by_post = _match_route(document, role, "post", *_USER_SEARCHES, "search")
+    return by_post if by_post and _searches_users(by_post) and not by_post.is_form else route
+
+
+def _searches_users(route: Route) -> bool:
+    """Return whether a route's path or fields show a search for users, unlike /post/search or a plain list."""
+    endings = [*_USER_SEARCHES, USERS] if match_names(SEARCH_TEXT, route.fields) else _USER_SEARCHES
+    return bool(match_names(f".*/({'|'.join(endings)})/?", [route.path]) or match_names(LAST_NAME, route.fields))
+
+
+def _match_route(document: Any, role: str, method: str, *endings: str) -> Route | None:
     items = {path: item for path, item in document["paths"].items() if method in item and re.match("/[^/]", path)}
     paths = sorted(items, key=lambda path: (bool(items[path][method].get("deprecated")), len(path)))
     for ending in endings:
@@ -145,16 +164,18 @@ def _read_route(document: Any, path: str, method: str) -> Route:
     parameters = [_resolve(document, each) for owner in (item, item[method]) for each in owner.get("parameters", [])]
     schemes = find_field(document, "components.securitySchemes") or document.get("securityDefinitions", {})
     headers = [each["name"] for each in _select_in("header", [*schemes.values(), *parameters])]
-    route = Route(path, headers=headers, base_path=_read_base_path(document))
+    route = Route(path, headers=headers, base_path=_read_base_path(document), method=method.upper())
+    route.query_schema = _combine_parameters(document, _select_in("query", parameters))
     content = _resolve(document, item[method].get("requestBody")).get("content", {})
     # Swagger 2 describes a body and a form as parameters.
     if bodies := [*content.values(), *_select_in("body", parameters)]:
         route.schema = {"example": read_example(bodies[0])} | _resolve(document, bodies[0].get("schema", {}))
         route.is_form = bool(match_names(".*form.*", content)) and "application/json" not in content
+        route.has_json_body = not route.is_form
     elif form := _select_in("formData", parameters):
         route.schema, route.is_form = _combine_parameters(document, form), True
     else:
-        route.schema = _combine_parameters(document, _select_in("query", parameters))
+        route.schema = route.query_schema
         # A query without a password, such as ?lang=en, accompanies a body that the document omits.
         route.is_query = bool(match_names(PASSWORD, route.fields))
     return route

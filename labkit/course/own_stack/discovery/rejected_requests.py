@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import re
+import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
+from labkit._internal.progress import print_notice
 from labkit.clusters.waiting import becomes_true_within
 from labkit.course.own_stack.discovery.openapi import Route, fetch_routes
 from labkit.errors import BadInput, LabkitError
 from labkit.kit.http_api import ApiRequest, ApiResponse, Rejected
 
 UNAUTHORIZED = (302, 401, 403)
+RESTART_DEADLINE_S = 60.0
+SEARCH_BODY_ADVICE = (
+    'for a search with a JSON body, set search_json and search_method ("POST" or "GET") in the first cell, '
+    "and add their lines if it lacks them"
+)
+_NOTICE_AFTER_S = 5.0
 _TRIAL_REQUESTS = 5
 # A restarting proxy, a lagging replica or a stale connection can cause the first four statuses for a moment.
 _RETRY_S = {400: 3, 401: 3, 403: 3, 404: 3, 405: 0, 409: 0, 415: 0, 422: 0}
@@ -21,7 +29,7 @@ _PARAMETERS = {
     "register": "register_path or register_json (put {n}, or the shorter {n8}, into each unique field)",
     "login": "login_path, login_json or token_field, or login_url if another service has the login",
     "get": "get_path or users_sql",
-    "search": "search_path, search_query or users_sql",
+    "search": f"search_path, search_query or users_sql; {SEARCH_BODY_ADVICE}",
 }
 
 
@@ -47,7 +55,7 @@ def explain_failure(role: str, error: LabkitError, routes: Mapping[str, Route]) 
         lines = [error.reason, f"sent: {error.response.request_excerpt}"]
     if route := routes.get(role):
         path = re.sub(r"{\w+}$", "{id}", route.path) if role == "get" else route.path  # as get_path needs it
-        lines.append(f"the OpenAPI document expects {route.base_path}{path}")
+        lines.append(f"the OpenAPI document expects {route.method} {route.base_path}{path}")
         for name, schema in route.fields.items():
             kind = schema.get("enum") or schema.get("format") or schema.get("type", "any")
             lines.append(f"  {name}: {kind}{', required' if name in route.schema.get('required', ()) else ''}")
@@ -58,7 +66,21 @@ def explain_failure(role: str, error: LabkitError, routes: Mapping[str, Route]) 
     return "\n    ".join([*lines, advice])
 
 
-def wait_for_backend(define: Callable[[], list[ApiRequest]], deadline_s: float = 60.0) -> list[ApiRequest]:
+@contextlib.contextmanager
+def announce_long_wait(awaited: str, deadline_s: float, advice: str) -> Iterator[None]:
+    """Print a notice if a with-block lasts a few seconds. A timer prints it, because one request can hang for 30 s."""
+    timer = threading.Timer(_NOTICE_AFTER_S, print_notice, [f"Waiting up to {deadline_s:g} s for {awaited}. {advice}"])
+    if deadline_s > _NOTICE_AFTER_S:
+        timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+def wait_for_backend(
+    define: Callable[[], list[ApiRequest]], deadline_s: float = RESTART_DEADLINE_S
+) -> list[ApiRequest]:
     """Return the requests of `define` once each succeeds five times. Raises BadInput, early for a rejection."""
     requests: list[ApiRequest] = []
     failures: list[tuple[str, LabkitError]] = []
@@ -79,7 +101,10 @@ def wait_for_backend(define: Callable[[], list[ApiRequest]], deadline_s: float =
         now, statuses = time.monotonic(), [get_status(error) for _, error in failures]
         return all(now - first_seen.setdefault(each, start) >= _RETRY_S.get(each, float("inf")) for each in statuses)
 
-    waited = "" if becomes_true_within(is_decided, deadline_s, 0.25) else f"waited {deadline_s:g} s for the backend: "
+    advice = "If it has stopped or has lost its database connections, check its log and restart it now."
+    with announce_long_wait("the backend to serve the lab's requests", deadline_s, advice):
+        is_in_time = becomes_true_within(is_decided, deadline_s, 0.25)
+    waited = "" if is_in_time else f"waited {deadline_s:g} s for the backend: "
     if not failures:
         return requests
     routes: dict[str, Route] = {}
