@@ -287,13 +287,18 @@ def read_modes():
     return stack.replication_setup().loc[["synchronous_standby_names", "synchronous_commit"]].to_dict()
 
 original_modes = read_modes()
-with pytest.raises(KeyboardInterrupt), lab.prepare_kill(stack, api, "ANY 1"):
+with pytest.raises(KeyboardInterrupt), lab.prepare_kill(stack, "ANY 1"):
     stack.synchronous("ANY", 1)
     raise KeyboardInterrupt
 assert read_modes() == original_modes
+
+with lab.prepare_kill(stack, "async") as plan:  # as if the second experiment had then failed
+    run_experiment(plan)
+first_kill = lab.open_run("async").id
 """
     notebook.cells.insert([c.source for c in notebook.cells].index(kill), nbformat.v4.new_code_cell(blocked_promotion))
     checks = f"""
+assert lab.open_run("async").id == first_kill
 survivor = stack.primary()
 assert [node._read_undo_time() for node in stack.nodes] == [0, 0, 0]
 stack = labkit.compose(project)

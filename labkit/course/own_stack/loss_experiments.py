@@ -19,7 +19,6 @@ from labkit.clusters.providers.compose.project import find_mount
 from labkit.clusters.providers.compose.replication import get_control
 from labkit.course import kill_finding
 from labkit.course.own_stack import failover_evidence
-from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.failed_requests import FIX_REQUESTS
 from labkit.course.own_stack.lab_project import MODES, get_primary_name
 from labkit.course.own_stack.planned_kill import PlannedKill, show_result
@@ -50,7 +49,7 @@ class LossExperiments(ReadLoads):
     _last_experiment: tuple[object, ...] = ()
 
     @contextlib.contextmanager
-    def prepare_kill(self, stack: ComposeCluster, api: BackendApi, mode: str) -> Iterator[PlannedKill | None]:
+    def prepare_kill(self, stack: ComposeCluster, mode: str) -> Iterator[PlannedKill | None]:
         """Yield the `PlannedKill` of one of `modes`. The with-block kills the primary, and audits the rows.
 
         Afterwards, this undoes the failover if that is allowed, or restarts the primary if nothing was promoted. It
@@ -72,7 +71,7 @@ class LossExperiments(ReadLoads):
             display(*self._evidence.get(mode, []))
             yield None
         else:
-            with self._keep_settings(stack, mode), self._recover_afterwards(stack, api, mode) as kill:
+            with self._keep_settings(stack, mode), self._recover_afterwards(stack, mode) as kill:
                 yield kill
             self._last_experiment = self._identify_experiment(mode)
         show_result(self.open_run(mode), mode, self.describe_audit(mode))
@@ -89,9 +88,9 @@ class LossExperiments(ReadLoads):
         return is_finished
 
     @contextlib.contextmanager
-    def _recover_afterwards(self, stack: ComposeCluster, api: BackendApi, mode: str) -> Iterator[PlannedKill]:
+    def _recover_afterwards(self, stack: ComposeCluster, mode: str) -> Iterator[PlannedKill]:
         may_undo, is_last = self.may_undo(stack), mode == self.modes[-1]
-        kill = PlannedKill(stack, api, mode, self.label(mode), promotes=may_undo or is_last)
+        kill = PlannedKill(stack, mode, self.label(mode), promotes=may_undo or is_last)
         self._evidence[mode] = kill.outputs
         yield kill
         if not kill.promotes:

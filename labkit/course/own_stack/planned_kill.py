@@ -33,16 +33,15 @@ class PlannedKill:
         promotes: False if the next experiment needs the old primary, and the lab may not undo a failover.
     """
 
-    def __init__(self, stack: Cluster, api: BackendApi, mode: str, label: str, *, promotes: bool) -> None:
+    def __init__(self, stack: Cluster, mode: str, label: str, *, promotes: bool) -> None:
         self.mode, self.label, self.promotes = mode, label, promotes
         self.primary = stack.primary()
         self.replicas = [] if mode == "keep" else order_replicas(stack)
         self.outputs: list[object] = []
-        self._api = api
 
-    def define_write(self) -> ApiRequest:
+    def define_write(self, api: BackendApi) -> ApiRequest:
         """Wait for the backend, log in, and return the request that registers a user."""
-        return rejected_requests.wait_for_backend(self._api.define_writes)[0]
+        return rejected_requests.wait_for_backend(api.define_writes)[0]
 
     def disconnect(self, replicas: Sequence[Node]) -> contextlib.AbstractContextManager[None]:
         """Disconnect replicas, and reconnect them only if the with-block fails.
