@@ -294,9 +294,9 @@ def _find_refused_login(node: Node) -> Problem | None:
     except ClusterError as error:
         if node.refuses_login(error):
             message = " ".join(str(error.__cause__ or error.reason).rpartition("FATAL:")[2].split())
-            remedy = f"see `docker logs {node.control.container().name}`, or pass another `user` and `password`"
+            remedy = f"see `docker logs {node.control.container().name}`"
             if replication_password.describe_password_failure(message):
-                remedy += f"; {_STORE_SCRAM_PASSWORD}"
+                remedy += f", or pass another `user` and `password`; {_STORE_SCRAM_PASSWORD}"
             return Problem(node.name, f"it refuses labkit's login: {message}", remedy)
     return None
 
