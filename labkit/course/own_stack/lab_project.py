@@ -101,7 +101,7 @@ class LabProject:
         startup_s = rejected_requests.RESTART_DEADLINE_S if parameters.get("move_reads_back") else 0
         # In a saved copy that lacks a parameter, a variable of that name only tags a job.
         absent = dict.fromkeys(name for name in ADDED_PARAMETERS if not is_declared_by_lab(parameters, name))
-        api = api_discovery.find_api(stack, {**parameters, **absent}, startup_s)
+        api = api_discovery.find_api(stack, {**parameters, **absent}, startup_s, guess_login=bool(absent))
         print_notice(str(api))
         return api
 

@@ -8,7 +8,7 @@ import re
 
 from labkit.course import outline
 
-_ID_IN_SAVED_COPY = re.compile(r"cell-\d+|quota-result")  # the current labs lack some of these
+_NUMBERED_ID = re.compile(r"cell-\d+")  # cell-07; saved copies have numbers that the current lab lacks
 
 
 class LabCells:
@@ -20,7 +20,7 @@ class LabCells:
         self._ids_by_code: dict[str, str] = {"".join(cell["source"]): cell["id"] for cell in code_cells}
 
     def has_id(self, cell_id: str) -> bool:
-        return cell_id in self._ids_by_code.values() or bool(_ID_IN_SAVED_COPY.fullmatch(cell_id))
+        return cell_id in self._ids_by_code.values() or bool(_NUMBERED_ID.fullmatch(cell_id))
 
     def has_code(self, code: str) -> bool:
         return code.strip() in self._ids_by_code

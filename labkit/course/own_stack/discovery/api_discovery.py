@@ -17,10 +17,13 @@ from labkit.course.own_stack.discovery.state import Discovery
 from labkit.errors import BadInput
 
 
-def find_api(stack: ComposeCluster, given: Mapping[str, Any], startup_s: float = 0) -> BackendApi:
+def find_api(
+    stack: ComposeCluster, given: Mapping[str, Any], startup_s: float = 0, *, guess_login: bool = True
+) -> BackendApi:
     """Find each of API_PARAMETERS that is missing or None, and try the requests. Raises BadInput with all problems.
 
-    `startup_s` is the time that a backend gets if it has just been restarted.
+    `startup_s` is the time that a backend gets if it has just been restarted. With `guess_login`, which saved copies
+    of the lab rely on, a server on the host's port 8080 that refuses every request gets one login.
     """
     api = BackendApi(given)
     texts = {name: value for name, value in api.given.items() if not name.endswith(("_json", "_query"))}
@@ -29,7 +32,7 @@ def find_api(stack: ComposeCluster, given: Mapping[str, Any], startup_s: float =
     primary = stack.primary()
     with primary.session() as connection:
         discovery = Discovery(primary, connection, api)
-        location, discovery.routes = locate_backend(stack, api.given, api.users, startup_s)
+        location, discovery.routes = locate_backend(stack, api.given, api.users, startup_s, guess_login=guess_login)
         document_path = next((route.document_path for route in discovery.routes.values()), "")
         api.propose(table=discovery.table.name, openapi_path=document_path, **location)
         if api.openapi_path and not discovery.routes:

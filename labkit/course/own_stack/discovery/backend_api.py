@@ -116,9 +116,8 @@ class BackendApi:
             "get-user": f"GET {self.get_path}",
             "search-users": f"{self.search_method} {self.describe_search()}",
         }
-        return pd.DataFrame({"request": {name: _mask_text(text) for name, text in requests.items()}}).rename_axis(
-            "query"
-        )
+        masked = {name: _mask_text(text) for name, text in requests.items()}
+        return pd.DataFrame({"request": masked}).rename_axis("query")
 
     def compute_read_checksum(self) -> int:
         """Return a checksum of the masked reads. It omits the method GET, as the checksums in stored runs do."""

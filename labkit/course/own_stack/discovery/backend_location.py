@@ -38,10 +38,15 @@ _Location = tuple[dict[str, str], dict[str, Route]]
 
 
 def locate_backend(
-    stack: ComposeCluster, given: Mapping[str, Any], users: pd.DataFrame, startup_s: float = 0
+    stack: ComposeCluster,
+    given: Mapping[str, Any],
+    users: pd.DataFrame,
+    startup_s: float = 0,
+    *,
+    guess_login: bool = True,
 ) -> _Location:
     """Return the parameters `url` and `*_path`, and the documented routes. Raises BadInput."""
-    search, deadline_s = _BackendSearch(stack, given, users), max(startup_s, _STARTUP_S)
+    search, deadline_s = _BackendSearch(stack, given, users, guess_login=guess_login), max(startup_s, _STARTUP_S)
     with announce_long_wait("the backend to respond after move_reads_back", startup_s, _WAIT_ADVICE):
         becomes_true_within(search.poll, deadline_s, interval_s=1)
     if search.location is None and "url" not in given:
@@ -56,11 +61,13 @@ def locate_backend(
 class _BackendSearch:
     """Tries the project's ports, the host's port 8080, and the ports of the primary's clients, in that order."""
 
-    def __init__(self, stack: ComposeCluster, given: Mapping[str, Any], users: pd.DataFrame) -> None:
+    def __init__(
+        self, stack: ComposeCluster, given: Mapping[str, Any], users: pd.DataFrame, *, guess_login: bool
+    ) -> None:
         self._stack, self._given, self._users = stack, given, users
         self._started = time.monotonic()
         self._responding: dict[str, _Location] = {}
-        self._has_tried_hidden_login = False
+        self._may_guess_login = guess_login
         self.location: _Location | None = None
         self.failures: dict[str, str] = {}
 
@@ -89,9 +96,9 @@ class _BackendSearch:
         identified = self._identify(DEFAULT_URL)
         if self._accept_if_users_match(identified) or self.try_clients():
             return True
-        if identified or self._has_tried_hidden_login or not (hidden := self._find_hidden_routes()):
+        if identified or not self._may_guess_login or not (hidden := self._find_hidden_routes()):
             return False
-        self._has_tried_hidden_login = True
+        self._may_guess_login = False  # one attempt is enough
         return self._accept_if_users_match(hidden)
 
     def _accept(self, location: _Location | None) -> bool:
