@@ -15,7 +15,7 @@ from labkit._internal.secret_masking import mask_secrets, redact_passwords
 from labkit.clusters.providers.compose import saved_settings
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.system import containerization, external_commands
-from labkit.course.own_stack.discovery import api_discovery, rejected_requests
+from labkit.course.own_stack.discovery import api_discovery, backend_ports, rejected_requests
 from labkit.course.own_stack.discovery.backend_api import ADDED_PARAMETERS, BackendApi
 from labkit.course.own_stack.example_stack import DEFAULT_URL, compose_example
 from labkit.errors import BadInput, RunNotFound
@@ -97,11 +97,14 @@ class LabProject:
         saved_settings.restore_cpu_limits(stack)
         saved_settings.restore_replication_settings(stack)
         self._parameters = parameters  # not a copy: the user may set move_reads_back after an error
-        self._move_reads_back()
         startup_s = rejected_requests.RESTART_DEADLINE_S if parameters.get("move_reads_back") else 0
+        earlier_urls = backend_ports.list_client_urls(stack) if startup_s and not parameters.get("url") else []
+        self._move_reads_back()
         # In a saved copy that lacks a parameter, a variable of that name only tags a job.
         absent = dict.fromkeys(name for name in ADDED_PARAMETERS if not is_declared_by_lab(parameters, name))
-        api = api_discovery.find_api(stack, {**parameters, **absent}, startup_s, guess_login=bool(absent))
+        api = api_discovery.find_api(
+            stack, {**parameters, **absent}, startup_s, guess_login=bool(absent), earlier_urls=earlier_urls
+        )
         print_notice(str(api))
         return api
 

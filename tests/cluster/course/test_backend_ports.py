@@ -145,3 +145,10 @@ def test_only_a_saved_copy_sends_a_login_to_an_unidentified_server(stack, monkey
             backend_location.locate_backend(stack, {}, USERS, guess_login=is_saved_copy)
         assert backend_location.locate_backend(stack, {"url": url}, USERS, guess_login=False)[0]["url"] == url
     assert seen == methods
+
+
+def test_a_backend_is_found_although_a_restart_has_emptied_its_pool(stack, start):
+    restarted = start(stack, "empty-pool")
+    with pytest.raises(labkit.BadInput, match="connected to the primary"):
+        locate(stack)
+    assert backend_location.locate_backend(stack, {}, USERS, earlier_urls=[restarted.url])[0]["url"] == restarted.url

@@ -6,7 +6,7 @@ import contextlib
 import json
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -32,7 +32,10 @@ from labkit.errors import BadInput, LabkitError, LoadError
 from labkit.kit.http_api import HttpApi, http
 
 _STARTUP_S = 3
-_WAIT_ADVICE = "Check its log. If it already runs, interrupt this cell, and set url to its address."
+_NEEDS_CONNECTION = (
+    "on other ports, the lab sees a backend outside the project only while that is connected to the primary"
+)
+_WAIT_ADVICE = "Check its log. If it already runs, interrupt the lab, and set url to its address."
 
 _Location = tuple[dict[str, str], dict[str, Route]]
 
@@ -44,17 +47,19 @@ def locate_backend(
     startup_s: float = 0,
     *,
     guess_login: bool = True,
+    earlier_urls: Sequence[str] = (),
 ) -> _Location:
     """Return the parameters `url` and `*_path`, and the documented routes. Raises BadInput."""
-    search, deadline_s = _BackendSearch(stack, given, users, guess_login=guess_login), max(startup_s, _STARTUP_S)
+    search = _BackendSearch(stack, given, users, earlier_urls, guess_login=guess_login)
     with announce_long_wait("the backend to respond after move_reads_back", startup_s, _WAIT_ADVICE):
-        becomes_true_within(search.poll, deadline_s, interval_s=1)
+        becomes_true_within(search.poll, max(startup_s, _STARTUP_S), interval_s=1)
     if search.location is None and "url" not in given:
         search.try_clients()
     if search.location is None:
         waited = f" within {startup_s:g} s" if startup_s else ""
         reason = f"found no backend{waited}; start it, or set url to its address"
-        raise BadInput("\n    ".join([reason, *search.failures.values()]))
+        hints = [] if "url" in given else [_NEEDS_CONNECTION]
+        raise BadInput("\n    ".join([reason, *search.failures.values(), *hints]))
     return search.location
 
 
@@ -62,9 +67,16 @@ class _BackendSearch:
     """Tries the project's ports, the host's port 8080, and the ports of the primary's clients, in that order."""
 
     def __init__(
-        self, stack: ComposeCluster, given: Mapping[str, Any], users: pd.DataFrame, *, guess_login: bool
+        self,
+        stack: ComposeCluster,
+        given: Mapping[str, Any],
+        users: pd.DataFrame,
+        earlier_urls: Sequence[str],
+        *,
+        guess_login: bool,
     ) -> None:
         self._stack, self._given, self._users = stack, given, users
+        self._earlier_urls = earlier_urls
         self._started = time.monotonic()
         self._responding: dict[str, _Location] = {}
         self._may_guess_login = guess_login
@@ -87,7 +99,8 @@ class _BackendSearch:
 
     def try_clients(self) -> bool:
         """Accept the only API among the primary's clients. Raises BadInput if there are several."""
-        found = {url: location for url in list_client_urls(self._stack) if (location := self._identify(url))}
+        urls = sorted({*self._earlier_urls, *list_client_urls(self._stack)})
+        found = {url: location for url in urls if (location := self._identify(url))}
         if len(found) > 1:
             raise BadInput(f"found several backends that use the primary; set url to one of {', '.join(found)}")
         return self._accept(next(iter(found.values()), None))
