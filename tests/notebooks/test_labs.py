@@ -250,6 +250,7 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
     assert sorted(subjects) == ["Limit", "Lost rows", "Primary", "Quota", "Reads"]
     assert "With a quota of" in finding
     assert f" users, after {format_number(with_quota['value'].iloc[1])}" in finding  # the chart
+    assert evidence.count("the lab undid this failover") == 1
     assert "With all replicas disconnected" in finding
     assert "asynchronous commits went on, and synchronous commits stopped" in finding
     rates = collected.query("measure == 'requests/s'").set_index("series")["value"].map(format_number)
@@ -296,7 +297,8 @@ with lab.prepare_kill(stack, "async") as plan:  # as if the second experiment ha
     run_experiment(plan)
 first_kill = lab.open_run("async").id
 """
-    notebook.cells.insert([c.source for c in notebook.cells].index(kill), nbformat.v4.new_code_cell(blocked_promotion))
+    before_kills = nbformat.v4.new_code_cell(blocked_promotion, metadata={"tags": ["instructions"]})
+    notebook.cells.insert([cell.source for cell in notebook.cells].index(kill), before_kills)
     checks = f"""
 assert lab.open_run("async").id == first_kill
 survivor = stack.primary()

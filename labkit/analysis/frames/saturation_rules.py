@@ -278,7 +278,10 @@ def _filled_machine(load: LoadUsage) -> Saturation | None:
         used |= {GENERATOR: cpu.generator, LAB: cpu.lab or 0.0, SERVICE: cpu.service or 0.0}
     largest = max(used, key=used.__getitem__)
     consumer = _name_consumer(load, largest)
-    share = f"{consumer} used the most, {format_two_significant_digits(used[largest])}"
+    amount, of_nodes = format_two_significant_digits(used[largest]), sum(used.get(node, 0.0) for node in load.nodes)
+    share = f"{consumer} used the most, {amount}"
+    if largest not in load.nodes and of_nodes > used[largest]:
+        share = f"{consumer} used {amount} cores, beside the nodes' {format_two_significant_digits(of_nodes)}"
     evidence = f"{format_percent(1 - cpu.idle / cpu.cores)} of the CPU was busy, and {share} cores"
     cores = format_quantity(cpu.cores, "core")
     if not load.is_generator_on_machine:

@@ -99,6 +99,7 @@ class LossExperiments(ReadLoads):
                 replica.reconnect()
         elif may_undo and not (is_last and self._is_example):  # the lab's last cell deletes the example
             stack.undo_failover(discard_writes=True)
+            kill.show(f"After the audit, the lab undid this failover, so {kill.primary.name} is the primary again.")
 
     def _check_before_kill(self, stack: ComposeCluster) -> None:
         self._check_loads_before_kill()

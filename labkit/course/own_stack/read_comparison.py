@@ -33,6 +33,7 @@ Pair = Mapping[str, Mapping[str, Run]]
 """The runs of one pair of loads, by step and query."""
 SERVING_SHARE = 0.8  # below 1, because an idle session reports the last scans of an earlier load up to 10 s late
 _MIN_NODE_SHARE = 0.1  # of a load's table scans; a node with less has served only health checks or the like
+_FEW_REQUESTS = 100  # Below this, a single request changes the result by over 1 %.
 _FACTS_FIELD = "lab_4"
 _MAX_ROW_CHANGE = 0.01  # the lab's own checks register some users
 _MORE_CONNECTIONS_RATIO, _MORE_CONNECTIONS_COUNT = 1.4, 3  # A pool that grows on demand varies by a few connections.
@@ -183,7 +184,9 @@ def describe_quota_comparison(runs: Mapping[str, Run]) -> str:
     quotas = {list_load_usages(run)[0].quotas.get(get_primary_name(run)) for run in runs.values()} - {None}
     quota = f"a quota of {quotas.pop():g} CPU" if len(quotas) == 1 else "a CPU quota"
     users = format_quantity(runs["after"].parameter("vus", int), "user")
-    return f"With {quota} for each node and {users}, {_describe_change(group.name, *group.loads)}."
+    counts = [int(run.table()["requests"].sum()) for run in runs.values()]
+    few = f"; these loads had only {counts[0]} and {counts[1]} requests" if min(counts) < _FEW_REQUESTS else ""
+    return f"With {quota} for each node and {users}, {_describe_change(group.name, *group.loads)}{few}."
 
 
 def describe_node_cpu(after: Run) -> str:

@@ -122,14 +122,15 @@ def summarize_outcome(
     if is_upper_bound:
         warnings.append(
             "the count includes any commits that were still waiting for a replica, which no client saw acknowledged; "
-            "an audit of the writes decides"
+            "an audit shows whether acknowledged rows are lost"
         )
     if check_failure:
         warnings.append(f"the loss could not be checked against the new timeline: {check_failure}")
     if waiting and lost is not None:
         warnings.append(
             f"{old} has {format_commit_count(waiting)} that no replica received: those clients were still waiting, "
-            "unless they had lowered synchronous_commit or cancelled the wait, and an audit of the writes decides"
+            "unless they had lowered synchronous_commit or cancelled the wait, "
+            "and an audit shows whether acknowledged rows are lost"
         )
     unreplicated = lost + waiting if lost is not None and is_wal_end_known else None
     return FailoverOutcome(lost, unreplicated, message, warnings, is_upper_bound)

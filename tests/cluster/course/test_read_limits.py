@@ -13,7 +13,12 @@ import labkit
 from labkit.analysis.frames.saturation_rules import Saturation
 from labkit.course.lab_job import LabJob
 from labkit.course.own_stack import quota_loads, read_check, read_limits, request_costs
-from labkit.course.own_stack.read_comparison import QUERIES, ReadComparison, describe_node_cpu
+from labkit.course.own_stack.read_comparison import (
+    QUERIES,
+    ReadComparison,
+    describe_node_cpu,
+    describe_quota_comparison,
+)
 from labkit.errors import Declined
 
 pytestmark = pytest.mark.usefixtures("lab_data")
@@ -108,6 +113,12 @@ def test_a_primary_that_still_serves_reads_is_named_with_its_cpu_use(loads):
     stated = {node: float(percent) for node, percent in re.findall(r"(pg\d) ([\d.]+) %", describe_node_cpu(run))}
     sampled = run.resources().groupby("node").cpu_percent.mean()
     assert stated == pytest.approx(sampled[["pg1", "pg2"]].to_dict(), abs=1)
+
+
+def test_a_quota_comparison_of_few_requests_gives_their_number(servers, loads):
+    few, many = labkit.load_test(servers, LOOK_UP, vus=1, think_s=0.1, duration_s=1, setup="none"), loads["all", 8]
+    assert f"only {few.requests().in_table.sum()} and " in describe_quota_comparison({"before": few, "after": many})
+    assert "only" not in describe_quota_comparison({"before": loads["primary", 4], "after": many})
 
 
 ONE_CORE = Saturation("one core", "a single thread of api", "", "api")

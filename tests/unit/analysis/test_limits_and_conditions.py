@@ -85,6 +85,13 @@ def test_a_backend_near_its_quota_is_not_ruled_out_without_throttled_periods(mak
     assert "whether api reached the CPU quota" in labkit.frames.saturation(run)["text"].item()
 
 
+def test_nothing_is_said_to_use_the_most_if_the_nodes_together_used_more(make_load):
+    cpu = LAPTOP.with_changes(idle=0.0, others=6.0, servers={"db": 5.0, "replica": 4.5})
+    run = make_load({"db": use(5), "replica": use(4.5)}, host_cpu=cpu)
+    run.update(nodes=[*run.record.nodes, ServerRoleAndSettings(name="replica", role="replica", settings={})])
+    assert "other programs used 6 cores, beside the nodes' 9.5 cores" in labkit.frames.saturation(run)["text"].item()
+
+
 @pytest.mark.parametrize("consumer", ["others", "stolen", "lab"])
 def test_neither_stolen_time_nor_a_concurrent_load_is_other_programs(make_load, consumer):
     run = make_load({"db": use(1)}, host_cpu=LAPTOP.with_changes(idle=0.0, **{consumer: 14.5}))
