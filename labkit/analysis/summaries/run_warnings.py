@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from labkit._internal.number_formatting import format_min_to_max, format_percent, format_quantity
+from labkit._internal.number_formatting import format_min_to_max, format_percent
 from labkit.analysis.formatting import describe_validity_problems
 from labkit.analysis.frames.host_cpu import describe_disturbed_turns, summarize_cpu_interference
 from labkit.analysis.summaries.caveats import SHARED_CPU_TAG
@@ -85,5 +85,5 @@ def _with_key(text: str) -> tuple[str, str]:
 def _describe_shared_cpu(runs: Sequence[Run]) -> str:
     disturbed, totals, usages = zip(*filter(None, map(summarize_cpu_interference, runs)), strict=True)
     shares = format_min_to_max((usage.external_cores / usage.cores for usage in usages), format_percent)
-    when = f"in {sum(disturbed)} of {format_quantity(sum(totals), 'measurement')}"
-    return f"Other programs or virtual machines used {shares} of the CPU {when}: times and rates may be off."
+    when = "" if disturbed == totals else f" in {sum(disturbed)} of the {sum(totals)} measurements there"
+    return f"Other programs or virtual machines used {shares} of the CPU{when}: times and rates may be off."

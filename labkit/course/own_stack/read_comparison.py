@@ -133,22 +133,28 @@ class ReadComparison:
             clauses.append(f"there is no confidence interval from {format_quantity(len(self.pairs), 'pair')} of loads")
         if self.list_warnings():
             clauses.append("other conditions changed too (see the warnings)")
-        if self.describe_added_connections():
-            clauses.append("the serving nodes also had more open connections")
+        if added := self._find_added_connections():
+            clauses.append(f"with {join_with_and(added)}, the serving nodes also had more open connections")
         return "; ".join(clauses) + "."
 
     def _has_moved_to_replicas(self) -> bool:
         """Return whether the samples show that a replica served each query after the move."""
         return all(_find_serving_nodes(after) - {get_primary_name(after.run)} for _, after in self._loads.values())
 
-    def describe_added_connections(self) -> str:
-        """Describe a clear increase in the connections that the users could keep busy; otherwise return ""."""
-        clauses = []
+    def _find_added_connections(self) -> dict[str, tuple[float, float]]:
+        """Return the connections before and after the move, for each query with a clear increase."""
+        added = {}
         for query, (first, second) in self._loads.items():
             before, after = _count_serving_connections(first), _count_serving_connections(second)
             usable = min(after, second.run.parameter("vus", int))  # A user has one request in flight.
             if usable >= _MORE_CONNECTIONS_RATIO * before and usable >= before + _MORE_CONNECTIONS_COUNT:
-                clauses.append(f"from {before:.0f} to {after:.0f} with {query}")
+                added[query] = before, after
+        return added
+
+    def describe_added_connections(self) -> str:
+        """Describe a clear increase in the connections that the users could keep busy; otherwise return ""."""
+        added = self._find_added_connections()
+        clauses = [f"from {before:.0f} to {after:.0f} with {query}" for query, (before, after) in added.items()]
         if not clauses:
             return ""
         # Pgpool-II connects each client to every node, so more open connections do not prove a larger pool.

@@ -126,5 +126,5 @@ def _suggest_remedy(limit: Saturation, usage: LoadUsage, *, scans_table: bool) -
         case "generator":
             return "more load generators, which the option `processes` of `load_test` starts"
         case "machine" if limit.node != OTHER_PROGRAMS:
-            return "cheaper queries, or replicas with CPU of their own" if is_node else "more cores"
+            return "replicas with CPU of their own" if is_node else "more cores"
     return ""

@@ -401,6 +401,7 @@ def test_search_with_a_body_is_found_or_stated(servers, start, method, document,
     exec(str(find_api(servers, given)), {}, pasted)
     api, request = find_api(servers, pasted), f"{method} /user/search {json.dumps(body)}"
     assert list(api.tabulate_reads()["request"]) == ["GET /user/get/{id}", request]
+    assert api.tabulate_reads()["values"]["search-users"].startswith("up to 2 characters each")
     search = api.define_reads()[1]
     assert search.read_only
     assert search.send().json()

@@ -12,6 +12,7 @@ from urllib.parse import urlencode
 
 import pandas as pd
 
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice
 from labkit._internal.secret_masking import SECRET_HTTP_FIELD, SECRET_PARAMETERS, mask_secrets, redact_passwords
 from labkit.course.own_stack.discovery.openapi import Encoding
@@ -111,13 +112,24 @@ class BackendApi:
         return f"{self._search_target} {json.dumps(body, ensure_ascii=False)}"
 
     def tabulate_reads(self) -> pd.DataFrame:
-        """Return a table of the two read requests, with method, path and body. Passwords and tokens are masked."""
+        """Return a table of the two read requests, with method, path, body and values. Secrets are masked."""
         requests = {
             "get-user": f"GET {self.get_path}",
             "search-users": f"{self.search_method} {self.describe_search()}",
         }
         masked = {name: _mask_text(text) for name, text in requests.items()}
-        return pd.DataFrame({"request": masked}).rename_axis("query")
+        values = {name: self._describe_values(text) for name, text in requests.items()}
+        return pd.DataFrame({"request": masked, "values": values}).rename_axis("query")
+
+    def _describe_values(self, request: str) -> str:
+        """Say what fills a request's placeholders. A prefix's length decides which indexes a search can use."""
+        users = getattr(self, "users", pd.DataFrame())
+        used = [name for name in users if f"{{{name}}}" in request]
+        if not used:
+            return ""
+        text = f"from {format_quantity(len(users), 'sampled row')}"
+        lengths = [users[name].astype(str).str.len().max() for name in ("first", "last") if name in used]
+        return f"up to {format_quantity(int(max(lengths)), 'character')} each, {text}" if lengths else text
 
     def compute_read_checksum(self) -> int:
         """Return a checksum of the masked reads. It omits the method GET, as the checksums in stored runs do."""
