@@ -190,8 +190,8 @@ def describe_quota_comparison(runs: Mapping[str, Run]) -> str:
     quotas = {list_load_usages(run)[0].quotas.get(get_primary_name(run)) for run in runs.values()} - {None}
     quota = f"a quota of {quotas.pop():g} CPU" if len(quotas) == 1 else "a CPU quota"
     users = format_quantity(runs["after"].parameter("vus", int), "user")
-    counts = [int(run.table()["requests"].sum()) for run in runs.values()]
-    few = f"; these loads had only {counts[0]} and {counts[1]} requests" if min(counts) < _FEW_REQUESTS else ""
+    fewest = min(int(run.table()["requests"].sum()) for run in runs.values())
+    few = f"; a load had as few as {format_quantity(fewest, 'request')}" if fewest < _FEW_REQUESTS else ""
     return f"With {quota} for each node and {users}, {_describe_change(group.name, *group.loads)}{few}."
 
 

@@ -117,8 +117,8 @@ def test_a_primary_that_still_serves_reads_is_named_with_its_cpu_use(loads):
 
 def test_a_quota_comparison_of_few_requests_gives_their_number(servers, loads):
     few, many = labkit.load_test(servers, LOOK_UP, vus=1, think_s=0.1, duration_s=1, setup="none"), loads["all", 8]
-    assert f"only {few.requests().in_table.sum()} and " in describe_quota_comparison({"before": few, "after": many})
-    assert "only" not in describe_quota_comparison({"before": loads["primary", 4], "after": many})
+    assert f"as few as {few.requests().in_table.sum()} " in describe_quota_comparison({"before": few, "after": many})
+    assert "as few as" not in describe_quota_comparison({"before": loads["primary", 4], "after": many})
 
 
 ONE_CORE = Saturation("one core", "a single thread of api", "", "api")
