@@ -203,7 +203,7 @@ with saved_settings.limit_all_nodes(labkit.compose({project.name!r}), 0.5):
     os._exit(0)"""
     subprocess.run([sys.executable, "-c", program], check=True, timeout=READY_S)
     assert (read_limits(), list_limited_nodes()) == ([(0, 50_000), (0, 50_000), (0.5, 0)], set(NODES))
-    monkeypatch.setattr(api_discovery, "find_api", lambda *_: "")  # this project has no backend
+    monkeypatch.setattr(api_discovery, "find_api", lambda *_, **__: "")  # this project has no backend
     labkit.StackLab(project.name, None, "keep", allow_undo=False, example="").find_backend(stack, {"repeats": 1})
     assert (read_limits(), list_limited_nodes()) == (own_limits, {"db-slave1"})
     stack.node("db-slave1").limit_cpu(None)

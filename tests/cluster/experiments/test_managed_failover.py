@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 from fixtures.counted_loads import WATCH_S, watch_until_written
@@ -24,6 +23,10 @@ from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results.schema import ManagedFailoverBlock
 
+# A check ends by reading the node's own record, and repmgrd then sleeps for a second.
+CHECK_HAS_ENDED = """SELECT 1 FROM pg_stat_activity WHERE application_name = 'repmgr' AND query ~ 'repmgr.nodes'
+    AND state = 'idle' AND now() - state_change BETWEEN '0.3 s' AND '0.9 s'"""
+
 
 def inject_fault_between_checks(cluster: RepmgrCluster, fault: ManagedFault, primary: Node):
     """Inject the fault while the replica's repmgrd sleeps.
@@ -33,10 +36,14 @@ def inject_fault_between_checks(cluster: RepmgrCluster, fault: ManagedFault, pri
     """
     (replica,) = cluster.replicas()
     repmgrd = cluster.agents[replica.name].process()
-    wait_channel = Path(f"/proc/{repmgrd.pid}/wchan")
-    wait_until(lambda: "nanosleep" not in wait_channel.read_text(), 60, "a check to begin", interval_s=0.001)
-    wait_until(lambda: "nanosleep" in wait_channel.read_text(), 60, "the check to end", interval_s=0.001)
-    repmgrd.suspend()
+
+    def suspend_if_asleep() -> bool:
+        repmgrd.suspend()
+        if not (is_asleep := len(replica.sql(CHECK_HAS_ENDED)) > 0):
+            repmgrd.resume()
+        return is_asleep
+
+    wait_until(suspend_if_asleep, 60, "repmgrd to end a check", replica, interval_s=0.1)
     try:
         return ManagedCluster.inject_fault(cluster, fault, primary)
     finally:
