@@ -6,10 +6,12 @@ The data is in COPY's text format. In CSV, the line number of an error would als
 from __future__ import annotations
 
 import datetime as dt
+import functools
 import itertools
 import json
 import re
 import uuid
+from collections.abc import Collection, Hashable
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
@@ -23,6 +25,8 @@ from psycopg import abc, sql
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.types.json import Json, Jsonb
 
+from labkit._internal.progress import log_notice
+from labkit.clusters.date_order import describe_ambiguous_dates, rewrite_dotted_dates
 from labkit.clusters.sql import Connection
 from labkit.errors import BadInput, ClusterError
 
@@ -34,6 +38,8 @@ _COLUMNS = """SELECT attname::text, atttypid, atttypmod FROM pg_attribute
 WHERE attrelid = %s::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 _TYPE = "SELECT typname::text, typbasetype, typtypmod, typelem, typrelid FROM pg_type WHERE oid = %s"
 _FLOAT_TYPES = ("float4", "float8")
+_DATE_TYPES = ("date", "timestamp", "timestamptz")
+_DATE_RANGE_TYPES = ("daterange", "tsrange", "tstzrange", "datemultirange", "tsmultirange", "tstzmultirange")
 _VARHDRSZ = 4  # the type modifier of char(n) and varchar(n) is n + VARHDRSZ
 _UUID_LENGTH = 36  # with hyphens
 # "COPY users, line 3, column age: ...", in the language of lc_messages.
@@ -52,6 +58,10 @@ class _SqlType:
     def is_shorter_than(self, length: int) -> bool:
         """Return whether a text of `length` characters is too long for this type."""
         return self.max_length is not None and self.max_length < length
+
+    def holds_dates(self) -> bool:
+        """Return whether this type is a date or a timestamp, or a range or an array of them."""
+        return self.element.holds_dates() if self.element else self.name in (*_DATE_TYPES, *_DATE_RANGE_TYPES)
 
 
 def _read_type(connection: Connection, oid: int, modifier: int) -> _SqlType:
@@ -80,20 +90,17 @@ def insert_frame(connection: Connection, table: str, rows: pd.DataFrame, node: s
         query = "SELECT coalesce(to_regclass(quote_ident(%(name)s)), %(name)s::text::regclass)::text"
         ((quoted_table,),) = connection.execute(query, {"name": table})
         types = _read_column_types(connection, quoted_table)
-        if levels := [name for name in rows.index.names if name in types and name not in rows.columns]:
-            rows = rows.reset_index(levels).set_axis(rows.index)
-        if (unknown := [repr(name) for name in rows.columns if name not in types]) or rows.columns.empty:
-            problem = f"unknown columns {', '.join(unknown)}" if unknown else "no columns"
-            raise BadInput(f"rows: the DataFrame has {problem}; {table} has {', '.join(types)}")
+        rows = _match_columns(rows, types, table)
         columns = sql.SQL(", ").join(map(sql.Identifier, rows.columns))
         statement = sql.SQL("COPY {} ({}) FROM STDIN").format(sql.SQL(quoted_table), columns)
         # Expand these once: for each chunk, pandas would go through all the categories or sparse values again.
         compact = (pd.CategoricalDtype, pd.SparseDtype)
         if expanded := {name: object for name, dtype in rows.dtypes.items() if isinstance(dtype, compact)}:
             rows = rows.astype(expanded)
+        dates, warnings = _encode_date_columns(connection, rows, types)
         with connection.cursor().copy(statement) as copy:
             for start in range(0, len(rows), _CHUNK_ROWS):
-                copy.write(_encode_chunk(rows, start, types, Transformer(connection)))
+                copy.write(_encode_chunk(rows, start, types, dates, Transformer(connection)))
     except psycopg.Error as error:
         if connection.broken:
             reason = f"the connection broke, so {table} has either all of the rows or none: {error}"
@@ -103,27 +110,104 @@ def insert_frame(connection: Connection, table: str, rows: pd.DataFrame, node: s
                 reason = f"{_locate(rows, int(context[1]) - 1, context[2] or error.diag.column_name)}: {reason}"
             reason = f"nothing was inserted: {reason}"
         raise ClusterError(reason, node=node) from error
+    for warning in warnings:
+        log_notice("%s: %s, %s", node, table, warning)
 
 
-def _locate(rows: pd.DataFrame, position: int, column: object) -> str:
+def _find_column(header: Hashable, names: Collection[str]) -> str | None:
+    """Return the name that equals `header`, or else the only one that differs in letter case or surrounding spaces."""
+    if not isinstance(header, str):
+        return None
+    if header in names:
+        return header
+    similar = [name for name in names if name.strip().lower() == header.strip().lower()]
+    return similar[0] if len(similar) == 1 else None
+
+
+def _include_index(rows: pd.DataFrame, names: Collection[str]) -> pd.DataFrame:
+    """Add each level of the index that matches one of the table's columns, unless `rows` already has that column."""
+    missing = set(names) - {_find_column(header, names) for header in rows.columns}
+    levels = [level for level in rows.index.names if _find_column(level, names) in missing]
+    return rows.reset_index(levels).set_axis(rows.index) if levels else rows
+
+
+def _match_columns(rows: pd.DataFrame, names: Collection[str], table: str) -> pd.DataFrame:
+    """Return `rows` with the table's column names. Raises BadInput."""
+    rows = _include_index(rows, names)
+    headers_by_name: dict[str | None, list[str]] = {}
+    for header in rows.columns.unique():
+        headers_by_name.setdefault(_find_column(header, names), []).append(repr(header))
+    problems = ["no columns"] if rows.columns.empty else []
+    for name, headers in headers_by_name.items():
+        if name is None:
+            problems.append(f"unknown columns {', '.join(headers)}")
+        elif len(headers) > 1:
+            problems.append(f"several columns for {name} ({', '.join(headers)})")
+    if problems:
+        raise BadInput(f"rows: the DataFrame has {' and '.join(problems)}; {table} has {', '.join(names)}")
+    renamed = rows.copy(deep=False)
+    renamed.columns = pd.Index([_find_column(header, names) for header in rows.columns])
+    return renamed
+
+
+def _encode_date_columns(
+    connection: Connection, rows: pd.DataFrame, types: dict[str, _SqlType]
+) -> tuple[dict[Hashable, pa.ChunkedArray], list[str]]:
+    """Encode the date columns that may hold text, and return them with their warnings. Raises BadInput.
+
+    These columns are encoded before COPY starts, because the last row can decide the order of day and month.
+    """
+    ((server_order,),) = connection.execute("SELECT right(current_setting('DateStyle'), 3)")
+    dates, warnings = {}, []
+    for name, column in rows.items():
+        sql_type = types[str(name)]
+        if not sql_type.holds_dates() or column.dtype.kind == "M" or column.empty:
+            continue
+        starts, adapters = range(0, len(rows), _CHUNK_ROWS), Transformer(connection)
+        texts = pa.chunked_array([_encode_column_chunk(column, start, sql_type, adapters) for start in starts])
+        if is_scalar := sql_type.name in _DATE_TYPES:
+            texts = rewrite_dotted_dates(texts, server_order, functools.partial(_locate, rows, column=name))
+        if warning := describe_ambiguous_dates(texts, server_order, dotted_are_rewritten=is_scalar):
+            warnings.append(f"column {name}: {warning}")
+        dates[name] = texts
+    return dates, warnings
+
+
+def _locate(rows: pd.DataFrame | pd.Series[Any], position: int, column: object) -> str:
     """Name a row by its index label, and by its position if that differs."""
     label = str(rows.index[position])
     row = f"row {label}" if label == str(position) else f"row {label} (iloc[{position}])"
     return f"{row}, column {column}" if column else row
 
 
-def _encode_chunk(rows: pd.DataFrame, start: int, types: dict[str, _SqlType], adapters: abc.Transformer) -> memoryview:
+def _encode_column_chunk(column: pd.Series[Any], start: int, sql_type: _SqlType, adapters: abc.Transformer) -> pa.Array:
+    """Encode the chunk of a column that begins at `start`. Raises BadInput, naming the row that failed."""
+    chunk = column.iloc[start : start + _CHUNK_ROWS]
+    try:
+        return _encode_column(chunk, sql_type, adapters)
+    except _ENCODING_ERRORS:
+        for offset in range(len(chunk)):
+            try:
+                _encode_column(chunk.iloc[offset : offset + 1], sql_type, adapters)
+            except _ENCODING_ERRORS as error:
+                location = _locate(column, start + offset, column.name)
+                raise BadInput(f"nothing was inserted: {location}: {error}") from None
+        raise
+
+
+def _encode_chunk(
+    rows: pd.DataFrame,
+    start: int,
+    types: dict[str, _SqlType],
+    dates: dict[Hashable, pa.ChunkedArray],
+    adapters: abc.Transformer,
+) -> memoryview:
     fields = []
-    for name, column in rows.iloc[start : start + _CHUNK_ROWS].items():
-        try:
-            fields.append(_encode_column(column, types[str(name)], adapters))
-        except _ENCODING_ERRORS:
-            for offset in range(len(column)):  # find the value that failed
-                try:
-                    _encode_column(column.iloc[offset : offset + 1], types[str(name)], adapters)
-                except _ENCODING_ERRORS as error:
-                    raise BadInput(f"nothing was inserted: {_locate(rows, start + offset, name)}: {error}") from None
-            raise
+    for name, column in rows.items():
+        if name in dates:
+            fields.append(dates[name].slice(start, _CHUNK_ROWS).combine_chunks())
+        else:
+            fields.append(_encode_column_chunk(column, start, types[str(name)], adapters))
     fields[-1] = pc.binary_join_element_wise(fields[-1], "", "\n")
     return _concatenate(pc.binary_join_element_wise(*fields, "\t"))
 

@@ -235,3 +235,105 @@ def test_long_result_shows_only_its_first_and_last_rows(node, columns):
         assert "998" in shown
         assert "1000 rows" in shown
         assert "500" not in shown
+
+
+@pytest.fixture(params=["MDY", "DMY", "YMD"])
+def date_order(node, request):
+    node.sql(f"ALTER ROLE CURRENT_USER SET DateStyle = 'ISO, {request.param}'")
+    yield request.param
+    node.sql("ALTER ROLE CURRENT_USER RESET DateStyle")
+
+
+@pytest.mark.usefixtures("date_order")
+def test_every_dotted_date_of_a_year_is_read_in_the_order_of_its_column(node, caplog):
+    days = list(pd.date_range("1992-01-01", "1992-12-31").date)
+    forms = [
+        "{0:%d.%m.%Y}",
+        "{0:%m.%d.%Y}",
+        "\t{0.day}.{0.month}.{0.year} ",
+        "{0.month}.{0.day}.{0.year}",
+        "{0:%Y.%m.%d}",
+    ]
+    columns = [("date", pd.Series(map(form.format, days))) for form in forms]
+    assert round_trip(node, columns) == [days] * len(forms)
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    "dtype", [object, "string", "category", pd.ArrowDtype(pa.string()), "binary[pyarrow]"], ids=str
+)
+def test_ambiguous_dotted_dates_are_read_day_first(node, dtype):
+    node.sql("DROP DOMAIN IF EXISTS birthday CASCADE; CREATE DOMAIN birthday AS date")
+    cases = [
+        ("birthday", "05.03.1990", dt.date(1990, 3, 5)),
+        ("date", "5.3.69", dt.date(2069, 3, 5)),
+        ("date", None, None),
+        ("timestamp(0)", "05.03.70 9:07", dt.datetime(1970, 3, 5, 9, 7)),
+        ("timestamp", "5.3.1990, 09:07:01.5", dt.datetime(1990, 3, 5, 9, 7, 1, 500_000)),
+        ("timestamptz", "05.03.1990T09:07+03", dt.datetime(1990, 3, 5, 6, 7, tzinfo=dt.UTC)),
+        ("text", "05.03.1990", "05.03.1990"),
+    ]
+    columns = [(sql_type, pd.Series([None, text], dtype=dtype)) for sql_type, text, _ in cases]
+    assert round_trip(node, columns) == [[None, stored] for _, _, stored in cases]
+
+
+def test_dotted_dates_may_be_mixed_with_other_dates(node):
+    day = dt.date(1990, 3, 5)
+    values = pd.Series([day, pd.Timestamp(day), "1990-03-05", "05.03.1990", "5.3.90", np.nan])
+    assert round_trip(node, [("date", values)]) == [[day] * 5 + [None]]
+
+
+def test_last_row_can_decide_or_contradict_the_order_of_dates(node):
+    texts = ["05.03.1990"] * 20_000 + ["05.13.1990"]
+    assert round_trip(node, [("date", pd.Series(texts))], "::text") == [["1990-05-03"] * 20_000 + ["1990-05-13"]]
+    with pytest.raises(BadInput, match=r"13\.05\.90.*row 0, column c0.*05\.13\.1990.*row 20001"):
+        round_trip(node, [("date", pd.Series(["13.05.90", *texts]))])
+    assert node.sql("TABLE trip").empty
+
+
+@pytest.mark.parametrize("text", ["31.02.1990", "02.31.1990", "13.13.1990", "00.03.1990", "05.03.1990.1", ""])
+def test_impossible_date_is_refused_without_a_warning(node, text, caplog):
+    with pytest.raises(ClusterError, match="row 2, column c0"):
+        round_trip(node, [("date", pd.Series(["05.03.1990", "05/03/1990", text]))])
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    ("sql_type", "text"),
+    [("date", "05/03/07"), ("timestamp", "5-3-07 10:00"), ("date[]", "{05.03.07}"), ("daterange", "[05.03.07,)")],
+)
+def test_date_style_decides_other_dates_with_one_warning(node, date_order, caplog, sql_type, text):
+    ((stored, _),) = round_trip(node, [(sql_type, pd.Series([text, text]))], "::text")
+    assert {"MDY": "2007-05-03", "DMY": "2007-03-05", "YMD": "2005-03-07"}[date_order] in stored
+    (warning,) = caplog.messages
+    assert all(part in warning for part in ("c0", text, date_order))
+
+
+def test_dotted_date_with_a_short_year_is_year_first_only_under_ymd(node, date_order, caplog):
+    stored = round_trip(node, [("date", pd.Series(["05.03.07"]))], "::text")
+    assert (stored, len(caplog.records)) == (([["2005-03-07"]], 1) if date_order == "YMD" else ([["2007-03-05"]], 0))
+
+
+def test_dates_with_only_one_reading_cause_no_warning(node, caplog):
+    columns = [
+        ("date", pd.Series(["05/03/1990", "05/13/1990"])),
+        ("date", pd.Series(["03/3/1990", "Mar 5 07 10:30"])),
+        ("date", pd.to_datetime(pd.Series(["05/03/1990"] * 2), format="%d/%m/%Y")),
+        ("text", pd.Series(["05/03/1990"] * 2)),
+    ]
+    stored = [column[0] for column in round_trip(node, columns, "::text")]
+    assert stored == ["1990-05-03", "1990-03-03", "1990-03-05", "05/03/1990"]
+    assert not caplog.records
+
+
+def test_header_may_differ_in_case_and_spaces_if_it_is_unambiguous(node):
+    node.sql('CREATE TABLE headers (born date, имя text, ab int, "AB" int)')
+    rows = pd.DataFrame({"Born": ["05.03.1990"], " Имя\xa0": ["Анна"], "AB": [2], "ab": [1]})
+    original = rows.copy()
+    for frame in (rows, rows[:0], rows.set_index("Born"), rows.rename_axis("BORN")):
+        node.insert("headers", frame)
+    pd.testing.assert_frame_equal(rows, original)
+    with pytest.raises(BadInput, match=r"'Born', 'born'.*'Ab'"):
+        node.insert("headers", rows.assign(born=None, Ab=3))
+    with node.connect() as connection:
+        assert connection.execute("TABLE headers").fetchall() == [(dt.date(1990, 3, 5), "Анна", 1, 2)] * 3
