@@ -1,4 +1,4 @@
-"""Print the scan tables of docs/results.md from data/reference: `python -m benchmarks.scan_tables`.
+"""Print the scan tables behind docs/results.md from data/reference: `python -m benchmarks.scan_tables`.
 
 `--keep` first copies the rounds that `benchmarks.scans` has recorded to data/reference.
 """

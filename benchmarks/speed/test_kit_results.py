@@ -1,4 +1,4 @@
-"""The programs of docs/python.md show the differences in speed that the page describes."""
+"""The programs of docs/python.md and lab 3 show the expected differences in speed."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""The programs of docs/python.md#the-kit, each followed by assertions on its results.
+"""The programs of docs/python.md#the-kit and short forms of labs 2 and 3, each followed by assertions.
 
 Sizes, durations and load are cut down, unless LABKIT_AS_WRITTEN=1 is set: as written they take four minutes.
 """
@@ -31,6 +31,74 @@ LIGHTER = {
     r"(duration_s=\d)": r"\1, warmup_s=0.1",
     "100000": "1000",
 }
+
+FAILOVER_PROGRAM = """
+import time
+
+cluster.synchronous("ANY", 1)
+old = cluster.primary()
+
+with labkit.background_load(cluster, "insert", vus=10) as writes:
+    writes.wait_for_acknowledged(100)
+    time.sleep(3)  # only for the plot, as is the pause after the kill
+    old.kill()
+    time.sleep(1)
+
+
+def received(node):
+    return node.sql("SELECT pg_last_wal_receive_lsn() - '0/0' AS position").position[0]
+
+
+other, new = sorted(cluster.replicas(), key=received)
+new.sql("SELECT pg_promote()")
+other.repoint(new)
+
+audit = labkit.audit(writes.run, on=new)
+audit.acknowledged, audit.lost, audit.unknown  # counts; the keys are available too
+writes.run.plot(["throughput", "errors"])  # the kill is marked on the time axis
+"""
+CHANGE_PROGRAM = """
+before = labkit.load_test(cluster, "search-users", vus=20, duration_s=5)
+cluster.primary().sql("DROP INDEX users_names")
+after = labkit.load_test(cluster, "search-users", vus=20, duration_s=5)
+labkit.compare(before, after)
+
+cluster.primary().configure({"shared_buffers": "16MB"}, restart=True)
+"""
+UNDO_PROGRAM = """
+cluster.primary().sql("CREATE INDEX users_names ON users (second_name text_pattern_ops, first_name text_pattern_ops)")
+cluster.primary().configure({"shared_buffers": None}, restart=True)
+"""
+READS_DURING_WRITES_PROGRAM = """
+with labkit.background_load(cluster, "insert", rate=500):
+    reads = labkit.load_test(cluster, "get-user", on="replicas", vus=50, duration_s=10)
+reads.plot(["latency", "lag"])
+"""
+DEAD_REPLICA_PROGRAM = """
+with labkit.background_load(cluster, "get-user", on="replicas", vus=50) as reads:
+    time.sleep(5)
+    cluster.replicas()[0].kill()
+    time.sleep(5)
+reads.run.plot(["throughput", "errors"])
+"""
+DISTANCE_PROGRAM = """
+with labkit.cluster(replicas=2, settings={"fsync": "on"}) as cluster:
+    cluster.synchronous("ANY", 1)
+    runs = {}
+    for delay_ms in (0, 1, 5, 25):
+        for replica in cluster.replicas():
+            cluster.delay(replica, delay_ms)
+        runs[f"{delay_ms} ms"] = labkit.load_test(cluster, "insert", vus=4, duration_s=3)
+labkit.plots.side_by_side(runs, ["latency"])
+"""
+OWN_QUERY_PROGRAM = r"""
+cluster.primary().sql("CREATE TABLE orders AS SELECT i AS id, md5(i::text) AS note FROM generate_series(1, 100000) i")
+cluster.primary().sql("CREATE INDEX ON orders (id)")
+cluster.wait_for_catchup()
+run = labkit.load_test(
+    cluster, "\\set id random(1, 100000)\nSELECT note FROM orders WHERE id = :id", on="replicas", duration_s=5
+)
+"""
 
 READS = """
 assert before.passed and after.passed, (before.problem, after.problem)
@@ -89,17 +157,15 @@ assert all(median >= 2 * delay for delay, median in medians.items()), medians
 DISTANCE = MEDIANS + 'cluster = labkit.up("homework")\n'
 OWN_QUERY = 'assert run.passed and len(set(run.requests().node)) == 2 and run.table().workload[0] == "script"'
 OWN_LAYOUT = "assert len(left.lines) == 1 and len(right.lines) == 3"
-CHECKS = [
-    READS,
-    INTERLEAVED,
-    FAILOVER,
-    CHANGE,
-    UNDO,
-    READS_DURING_WRITES,
-    DEAD_REPLICA,
-    DISTANCE,
-    OWN_QUERY,
-    OWN_LAYOUT,
+MANUAL_CHECKS = [READS, INTERLEAVED, OWN_LAYOUT]
+LAB_PROGRAMS_AND_CHECKS = [
+    (FAILOVER_PROGRAM, FAILOVER),
+    (CHANGE_PROGRAM, CHANGE),
+    (UNDO_PROGRAM, UNDO),
+    (READS_DURING_WRITES_PROGRAM, READS_DURING_WRITES),
+    (DEAD_REPLICA_PROGRAM, DEAD_REPLICA),
+    (DISTANCE_PROGRAM, DISTANCE),
+    (OWN_QUERY_PROGRAM, OWN_QUERY),
 ]
 
 
@@ -122,10 +188,10 @@ def read_programs(heading="The kit"):
 def cells(provider="embedded", name="homework", *, with_speed=False):
     """Return the programs and their assertions, in order."""
     found, replacements = [], SHORTER if with_speed else SHORTER | LIGHTER
-    for program, check in zip(read_programs(), CHECKS, strict=True):
+    for program, check in [*zip(read_programs(), MANUAL_CHECKS, strict=True), *LAB_PROGRAMS_AND_CHECKS]:
         for old, new in () if os.environ.get("LABKIT_AS_WRITTEN") else replacements.items():
             program = re.sub(old, new, program)
-        if provider == "docker" and check in (READS, OWN_QUERY):
+        if provider == "docker" and check == READS:
             # A CPU rate needs two readings. Older engines send one per second, and fewer on a busy machine.
             program = re.sub(r"duration_s=[24]\b", "duration_s=7", program)
         checks = check + SPEED_CHECKS.get(check, "") * with_speed

@@ -28,7 +28,26 @@ from labkit.errors import BadInput, ClusterError, Declined
 pytestmark = [needs("docker"), pytest.mark.long, pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(900)]
 
 _BLOCKS = [code for _, code in manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "own_stack.md")]
-CYCLE = next(code for code in _BLOCKS if "undo_failover" in code)
+# The two loss experiments of lab 4, in short form.
+CYCLE = """\
+for mode in ["async", "ANY 1"]:
+    if mode == "async":
+        stack.synchronous("off")
+    else:
+        stack.synchronous("ANY", 1)
+
+    with labkit.background_load(stack, register, vus=10, label=mode) as writes:
+        for replica in stack.replicas():
+            writes.wait_for_acknowledged(30)
+            replica.disconnect()  # it stops streaming, and still serves queries
+        if mode == "async":  # with ANY 1, commits now wait
+            writes.wait_for_acknowledged(30)  # writes that no replica has
+        stack.primary().kill()
+
+    new = stack.failover(accept_data_loss=mode == "async")  # also reconnects the replicas
+    print(labkit.audit(writes.run, on=new, table="users", column="id"))
+    stack.undo_failover(discard_writes=True)
+"""
 REBUILD = next(code for code in _BLOCKS if "pg_basebackup" in code)
 # The replicas copy a pg_hba.conf without the replication line. Logs are in GMT, PostgreSQL's default.
 PRIMARY_SCRIPT = SERVER_SCRIPT.replace(

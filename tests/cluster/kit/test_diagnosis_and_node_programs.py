@@ -1,4 +1,4 @@
-"""Programs 8 to 13 of docs/python.md, with assertions on their results. Only the write loads are slowed down."""
+"""The wait events and the cascade of docs/python.md, and short forms of lab 5, with assertions on their results."""
 
 import re
 import time
@@ -8,14 +8,60 @@ from installed import kit_programs
 
 import labkit
 
-WAITS, OWN_SAMPLE = kit_programs.read_programs("Find out why")
-BASE_BACKUP, CASCADE, SUBSCRIPTION, RECOVERY = kit_programs.read_programs("Build nodes by hand")
+(WAITS,) = kit_programs.read_programs("Find out why")
+(CASCADE,) = kit_programs.read_programs("Build nodes by hand")
+OWN_SAMPLE = """
+retained = "SELECT slot_name, pg_current_wal_lsn() - restart_lsn AS bytes FROM pg_replication_slots"
+with labkit.background_load(cluster, "insert", vus=4, sample={"retained WAL": retained}) as writes:
+    time.sleep(3)
+    cluster.replicas()[0].stop()
+    time.sleep(5)
+writes.run.plot(["throughput", "retained WAL"])
+writes.run.samples("retained WAL")  # second, and the query's columns
+"""
+BASE_BACKUP = """
+node = cluster.add_node("pg4")  # stopped, with a port and an empty data directory
+source = cluster.primary().conninfo("replication")
+node.run("pg_basebackup", "-d", source, "-D", node.data_directory, "-R", "-C", "-S", "pg4", "-c", "fast")
+node.start()
+labkit.load_test(cluster, "get-user", on=node).plot(["throughput", "cpu", "lag"])
+cluster.remove_node(node)
+"""
+SUBSCRIPTION = """
+cluster = labkit.up("logical", replicas=1, settings={"wal_level": "logical"})
+primary = cluster.primary()
+subscriber = cluster.add_node("subscriber", initdb=True)  # running, with labkit's roles and database
+for node in (primary, subscriber):
+    node.sql("CREATE TABLE notes (id bigserial PRIMARY KEY)")
+primary.sql("CREATE PUBLICATION notes FOR TABLE notes")
+subscriber.sql(f"CREATE SUBSCRIPTION notes CONNECTION '{primary.conninfo()}' PUBLICATION notes")
+
+subscriber.sql("INSERT INTO notes VALUES (100)")  # will conflict
+run = labkit.load_test(cluster, "INSERT INTO notes DEFAULT VALUES", rate=50, duration_s=5)
+run.plot("lag")  # the subscriber's lag rises from the conflict on
+subscriber.log("conflict|duplicate key")
+"""
+RECOVERY = """
+cluster = labkit.up("pitr", replicas=0, settings={"archive_mode": "on"})
+primary, restored, archive = cluster.primary(), cluster.add_node("restored"), cluster.directory("archive")
+primary.configure({"archive_command": f"cp %p {archive}/%f"})
+restored.run("pg_basebackup", "-d", primary.conninfo("replication"), "-D", restored.data_directory, "-c", "fast")
+
+primary.sql("CREATE TABLE orders AS SELECT generate_series(1, 100) AS id")
+before_drop = primary.sql("SELECT now()::text AS time").time[0]
+primary.sql("DROP TABLE orders")
+cluster.wait_for_archive()  # switches the WAL segment, and waits until it is archived
+
+recovery = {"restore_command": f"cp {archive}/%f %p", "recovery_target_time": before_drop}
+restored.start(signal="recovery", settings=recovery)
+restored.sql("SELECT count(*) FROM orders")  # 100
+"""
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 
 
 def run_program(program, cluster=None):
-    """Execute a program of the manual, and return its variables."""
+    """Execute a program with lighter loads, and return its variables."""
     program = re.sub(r'("insert", vus=4)', r"\1, think_s=0.02", program)
     program = re.sub(r'("get-user", on=node|think_s=0.02)\)\.plot', r"\1, duration_s=2).plot", program)
     variables = {"labkit": labkit, "time": time, "cluster": cluster}

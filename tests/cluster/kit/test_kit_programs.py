@@ -1,4 +1,4 @@
-"""The kit programs of docs/python.md as a script. tests/installed/test_kit.py runs them on embedded servers."""
+"""The programs of kit_programs.py as a script. tests/installed/test_kit.py runs them on embedded servers."""
 
 import os
 

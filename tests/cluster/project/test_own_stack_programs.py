@@ -23,7 +23,7 @@ from labkit.clusters.waiting import wait_until
 pytestmark = [needs("docker"), pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(600)]
 
 _BLOCKS = manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "own_stack.md")
-READS, WRITES, _, OWN_TOOL = (code for language, code in _BLOCKS if language == "python")
+READS, WRITES, OWN_TOOL = (code for language, code in _BLOCKS if language == "python")
 SETUP = READS.partition("before = ")[0]
 MOVE_READS = "# Now switch your backend to the replicas, and restart it."
 K6_SCRIPT = """

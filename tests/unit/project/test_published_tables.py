@@ -22,9 +22,12 @@ def test_published_table_matches_the_reference_data(table):
     assert table() in RESULTS
 
 
-def test_published_scan_table_and_summary_match_the_reference_data():
+def test_published_scan_findings_match_the_reference_data():
     cases = scan_tables.read_cases()
-    assert scan_tables.format_scan_tables(cases)[0] in RESULTS
+    causes_table = scan_tables.format_scan_tables(cases)[0]
+    assert all(f"| {cause} |" in causes_table for cause in scan_tables.CAUSES)
+    assert "not measured" not in causes_table
+    assert all(version in RESULTS for version in cases["version"])
 
     def select(prefix):
         return pd.concat(
@@ -33,6 +36,8 @@ def test_published_scan_table_and_summary_match_the_reference_data():
 
     without_hints, controls = select("no hint bits")["ratio"], select("control")["ratio"]
     assert f"{without_hints.min():.1f} to {without_hints.max():.1f} times as long" in RESULTS
+    with_hints = select(("frozen rows", "rows with hint bits"))["ratio"]
+    assert f"{with_hints.min():.2f} to {with_hints.max():.2f} times as long" in RESULTS
     assert controls.between(0.95, 1.05).all()
 
 
