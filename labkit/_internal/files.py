@@ -27,6 +27,21 @@ Otherwise the child would hold the lock or pipe after this process has ended.
 """
 
 
+def is_disk_full(error: OSError) -> bool:
+    """Return whether the file system, or the user's quota, has run out of blocks or inodes."""
+    return error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+@contextlib.contextmanager
+def suppress_disk_full() -> Iterator[None]:
+    """Leave the with-block without an error if a write finds the disk full."""
+    try:
+        yield
+    except OSError as error:
+        if not is_disk_full(error):
+            raise
+
+
 def write_atomically(file: Path, content: str | bytes, *, mode: int = 0o666, durable: bool = True) -> None:
     """Replace a file's content atomically: a reader sees the old or the new content, never a partial write.
 
@@ -84,13 +99,21 @@ def read_tail(file: Path, lines: int) -> str:
 
 @contextlib.contextmanager
 def hold_lock(
-    file: Path, refusal: Callable[[str], LabkitError], deadline_s: float = 0.0, holder: str = ""
+    file: Path,
+    refusal: Callable[[str], LabkitError],
+    deadline_s: float = 0.0,
+    holder: str = "",
+    *,
+    even_if_disk_full: bool = False,
 ) -> Iterator[None]:
     """Hold an exclusive flock on `file`, creating its folder if needed. The lock is released even if the process dies.
 
     If another process still holds the lock after `deadline_s` seconds, raises the error that `refusal(pid)` returns.
     The pid is `unknown` if the holder has not written it yet. If that process gave a description of itself as `holder`,
     `refusal` gets the description instead. Raises LabkitError if the folder is not writable.
+
+    `even_if_disk_full` is for stopping and deleting, which must need no free space. On a full disk, the lock is then
+    held without its holder's name. A lock file that cannot even be created has no holder, and is skipped.
 
     Never delete the lock file: one process could lock the deleted file while another locks a new file of that name.
     """
@@ -100,22 +123,32 @@ def hold_lock(
     with contextlib.ExitStack() as opened:
         descriptors = []
         for path in _list_lock_files(file):
-            try:
-                path.parent.mkdir(parents=True, exist_ok=True)
-                descriptors.append(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600))
-            except OSError as error:
-                remedy = make_env_variable_remedy("LABKIT_DATA", "a writable folder")
-                reason = f"the folder {path.parent} cannot be used ({error.strerror})"
-                raise LabkitError(reason, remedy=remedy) from error
-            opened.callback(os.close, descriptors[-1])
-            opened.enter_context(drop_descriptor_on_fork(descriptors[-1]))
-            while not _try_flock(descriptors[-1]):
+            if (descriptor := _open_lock_file(path, even_if_disk_full)) is None:
+                continue
+            descriptors.append(descriptor)
+            opened.callback(os.close, descriptor)
+            opened.enter_context(drop_descriptor_on_fork(descriptor))
+            while not _try_flock(descriptor):
                 if time.monotonic() >= deadline:
                     raise refusal(os.pread(descriptors[0], 1000, 0).decode(errors="replace").strip() or "unknown")
                 time.sleep(_RETRY_INTERVAL_S)
-        os.ftruncate(descriptors[0], 0)
-        os.pwrite(descriptors[0], f"{holder or os.getpid()}\n".encode(errors="replace"), 0)
+        if descriptors:
+            with suppress_disk_full() if even_if_disk_full else contextlib.nullcontext():
+                os.ftruncate(descriptors[0], 0)
+                os.pwrite(descriptors[0], f"{holder or os.getpid()}\n".encode(errors="replace"), 0)
         yield
+
+
+def _open_lock_file(file: Path, even_if_disk_full: bool) -> int | None:
+    """Open or create a lock file. With `even_if_disk_full`, return None if there is no room for a new one."""
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        return os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    except OSError as error:
+        if even_if_disk_full and is_disk_full(error) and not file.exists():
+            return None
+        remedy = make_env_variable_remedy("LABKIT_DATA", "a writable folder")
+        raise LabkitError(f"the folder {file.parent} cannot be used ({error.strerror})", remedy=remedy) from error
 
 
 def _list_lock_files(file: Path) -> list[Path]:

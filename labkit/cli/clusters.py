@@ -12,7 +12,7 @@ from typing import Any, get_args
 
 import click
 
-from labkit._internal import names
+from labkit._internal import files, names
 from labkit._internal.lsn import format_lsn
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, make_text_remedy
@@ -21,7 +21,7 @@ from labkit.cli.options import as_json_option, make_older_than_option, print_res
 from labkit.clusters import connection_reuse, disconnection, reservation, sql, stall_diagnosis, subscriptions, topology
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
-from labkit.clusters.providers import PROVIDERS, get_provider
+from labkit.clusters.providers import PROVIDERS, get_provider, server_exits
 from labkit.clusters.providers.attach.provider import AttachedCluster
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.interface import ClusterSpec, ClusterWasMoved
@@ -72,7 +72,7 @@ def reserve_existing_cluster(name: str, provider_name: str) -> Iterator[Cluster]
     Raises BadInput if the cluster does not exist, and ClusterError if an experiment is using it.
     """
     cluster = require_cluster(name, provider_name)
-    with reserve_cluster(cluster.provider, name):
+    with reserve_cluster(cluster.provider, name, even_if_disk_full=True):
         mark_as_user_owned(cluster.provider, name)
         yield cluster
 
@@ -400,6 +400,11 @@ def _read_status_by_name(name: str, provider_name: str) -> dict[str, Any]:
         cluster = up_down.find_cluster(name, provider=provider_name)
     except ClusterWasMoved as error:
         return _describe_unusable_cluster(name, provider_name, error)
+    except OSError as error:  # the files of a moved cluster are rewritten when it is first opened
+        if not files.is_disk_full(error):
+            raise
+        no_room = ClusterError(f"its files cannot be updated ({error.strerror})", remedy=server_exits.FREE_SPACE_REMEDY)
+        return _describe_unusable_cluster(name, provider_name, no_room)
     if cluster:
         return read_cluster_status(cluster)
     remedies = [

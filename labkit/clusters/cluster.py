@@ -314,14 +314,16 @@ class Cluster(UserFacing):
             return states
 
     @connection_reuse.reuse_connections()
-    def wait_streaming(self, deadline_s: float = 60.0, *, skip_delayed: bool = False) -> None:
+    def wait_streaming(
+        self, deadline_s: float = 60.0, *, skip_delayed: bool = False, fail_on_exit: bool = False
+    ) -> None:
         """Wait until every replica streams steadily from the primary, directly or through other replicas.
 
         After a restart, a replica with a recovery_min_apply_delay streams only once it has replayed the WAL that it
         already has. With `skip_delayed`, such a replica is skipped with a warning if its delay is too long to wait for,
         and so are a disconnected replica and the replicas that stream from a skipped one.
 
-        Raises WaitTimeout, or ClusterError if a node can never stream.
+        Raises WaitTimeout, or ClusterError if a node can never stream or, with `fail_on_exit`, is not running.
         """
         primary = self.primary()
         with primary.own_session() as connection:
@@ -330,16 +332,22 @@ class Cluster(UserFacing):
         replicas = [node for node in self.member_nodes if node is not primary]
         awaited = [node for node in replicas if node.application_name not in direct]
         upstreams = {node.name: found for node in awaited if (found := topology.read_upstream(node, replicas))}
+        must_run = self.member_nodes if fail_on_exit else []
         skipped: list[Node] = []
         for node in sorted(awaited, key=lambda node: len(topology.list_upstream_chain(node, upstreams))):
             upstream = upstreams.get(node.name, primary)
-            if upstream in skipped or not self._wait_for_stream(node, upstream, flushed_lsn, deadline_s, skip_delayed):
+            if upstream in skipped or not self._wait_for_stream(
+                node, upstream, flushed_lsn, deadline_s, skip_delayed, must_run
+            ):
                 skipped.append(node)
 
-    def _wait_for_stream(self, node: Node, upstream: Node, lsn: int, deadline_s: float, skip_delayed: bool) -> bool:
+    def _wait_for_stream(
+        self, node: Node, upstream: Node, lsn: int, deadline_s: float, skip_delayed: bool, must_run: Collection[Node]
+    ) -> bool:
         """Wait until `upstream` has sent `node` the WAL up to `lsn`. Return False if `node` is skipped."""
 
         def is_streaming() -> bool:
+            _check_running(must_run)
             with upstream.own_session() as connection:
                 return node.application_name in sql.list_streaming_replicas(connection, lsn)
 
@@ -749,6 +757,12 @@ class Cluster(UserFacing):
     def _operation_context(self) -> contextlib.AbstractContextManager[None]:
         """Return a context manager that wraps every operation, such as a failover. A hook for subclasses."""
         return contextlib.nullcontext()
+
+
+def _check_running(nodes: Iterable[Node]) -> None:
+    for node in nodes:
+        if not node.control.running():
+            raise ClusterError("the server is not running", node=node.name)
 
 
 def _explain_delayed_streaming(node: Node, min_delay_s: float) -> str | None:

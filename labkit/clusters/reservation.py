@@ -49,7 +49,12 @@ _HELD_BY_LAB: set[Path] = set()
 
 @contextlib.contextmanager
 def reserve_cluster(
-    provider: ProviderName, cluster: str, alternative: str = "end it", wait_s: float = 0.0
+    provider: ProviderName,
+    cluster: str,
+    alternative: str = "end it",
+    wait_s: float = 0.0,
+    *,
+    even_if_disk_full: bool = False,
 ) -> Iterator[None]:
     """Lock a cluster for the with-block, so that no other experiment can use it. Attached servers are not locked.
 
@@ -71,7 +76,7 @@ def reserve_cluster(
 
     if wait_s and files.is_locked(lock):
         print_notice(f"an experiment uses cluster {cluster} now; waiting up to {wait_s:g} s for it to finish")
-    with files.hold_lock(lock, make_busy_error, max(wait_s, _MIN_LOCK_WAIT_S)):
+    with files.hold_lock(lock, make_busy_error, max(wait_s, _MIN_LOCK_WAIT_S), even_if_disk_full=even_if_disk_full):
         if read_run_id_marker(provider, cluster, "run"):
             with _hold_guard_lock(provider, cluster):  # wait until any teardown in progress has finished
                 pass
@@ -307,7 +312,8 @@ def _hold_guard_lock(provider: ProviderName, cluster: str) -> contextlib.Abstrac
         awaited = f"process {process}, which is cleaning up cluster {cluster} after a killed run"
         return WaitTimeout(f"timed out after {_GUARD_TIMEOUT_S:g} s waiting for {awaited}")
 
-    return files.hold_lock(_lock_or_marker_path(provider, cluster, "guard.lock"), make_timeout_error, _GUARD_TIMEOUT_S)
+    lock = _lock_or_marker_path(provider, cluster, "guard.lock")
+    return files.hold_lock(lock, make_timeout_error, _GUARD_TIMEOUT_S, even_if_disk_full=True)
 
 
 def tear_down_clusters(

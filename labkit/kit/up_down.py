@@ -204,7 +204,7 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
         raise Declined("labkit never takes down or deletes your Compose project", remedy=remedy)
     cluster_provider = providers.get_provider(provider)
     provider_name = cluster_provider.declaration.name
-    with reserve_cluster(provider_name, name):
+    with reserve_cluster(provider_name, name, even_if_disk_full=True):
         if not purge and read_run_id_marker(provider_name, name, "own") and was_started_by_user(name, provider_name):
             mark_as_user_owned(provider_name, name)
         cluster_provider.down(name, purge=purge)

@@ -9,7 +9,7 @@ from labkit._internal import interrupts
 from labkit._internal.progress import log
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers import config_files, startup_checks
+from labkit.clusters.providers import config_files, server_exits, startup_checks
 from labkit.errors import ClusterError
 
 # The settings whose last value in postgresql.auto.conf differs from their last value in the other files.
@@ -52,7 +52,7 @@ def apply_and_start(
             # level invalidates the logical slots on its replicas.
             _start_nodes(replicas, deadline_s)
         startup_checks.start_all_nodes(cluster, deadline_s)
-        cluster.wait_streaming(deadline_s, skip_delayed=True)
+        server_exits.wait_streaming_or_exit(cluster, deadline_s)
     except BaseException as error:
         with interrupts.defer_sigterm():
             write_old()
@@ -61,7 +61,7 @@ def apply_and_start(
                 _start_nodes(running, deadline_s)
                 if len(running) == len(cluster.nodes):
                     with contextlib.suppress(ClusterError):  # a replica may not have been streaming before either
-                        cluster.wait_streaming(deadline_s, skip_delayed=True)
+                        server_exits.wait_streaming_or_exit(cluster, deadline_s)
             else:
                 for node in cluster.nodes:
                     if node in running:

@@ -14,7 +14,7 @@ from labkit._internal.number_formatting import MIB, format_quantity
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit.clusters import disconnection, sql, topology
 from labkit.clusters.node import Node
-from labkit.clusters.providers import config_files, provider_metadata
+from labkit.clusters.providers import config_files, provider_metadata, server_exits
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.reconfiguration import PER_NODE_SETTINGS, start_replica_after_lowered_settings
 from labkit.clusters.system import local_ports
@@ -28,7 +28,7 @@ DISK_BYTES_PER_NODE = 200 * MIB
 CONNECTION_OPTIONS = {"sslmode": "disable", "gssencmode": "disable"}
 """libpq options that turn encryption off. Local traffic needs none, and negotiating it costs two round trips."""
 DISK_FULL_REMEDIES = (
-    make_text_remedy("free some disk space"),
+    server_exits.FREE_SPACE_REMEDY,
     make_env_variable_remedy("LABKIT_DATA", "a folder on a larger disk"),
 )
 
@@ -112,7 +112,7 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
 
     Nodes in `without_data` have lost their data directory, and count as failed. If a primary is running, the error
     suggests `labkit rejoin`. If only replicas are running, it suggests `labkit failover`. It suggests neither if the
-    configuration is at fault. Raises ClusterError, WaitTimeout.
+    configuration or a full disk is at fault. Raises ClusterError, WaitTimeout.
     """
     problems = {name: ClusterError("its data is gone or damaged", node=name) for name in without_data}
     steps: Sequence[Callable[[Node], None]] = (
@@ -131,18 +131,26 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
             if start_replica_after_lowered_settings(node, deadline_s):
                 del problems[node.name]
     if not problems:
-        _upgrade_primary_conninfo(cluster)
-        topology.drop_abandoned_slots(cluster.member_nodes, cluster.member_nodes)
-        disconnection.release_held_slots(cluster.member_nodes, cluster.member_nodes)
+        with server_exits.report_exited_server(cluster):
+            _upgrade_primary_conninfo(cluster)
+            topology.drop_abandoned_slots(cluster.member_nodes, cluster.member_nodes)
+            disconnection.release_held_slots(cluster.member_nodes, cluster.member_nodes)
         return
     name, problem = next(iter(problems.items()))
+    _explain_failed_start(cluster, name, problem)
+    raise problem
+
+
+def _explain_failed_start(cluster: Cluster, name: str, problem: ClusterError) -> None:
+    """Add the cause and a remedy to the error of the node `name`."""
     if not config_files.explain_startup_error(problem) and not problem.remedies:
+        server_exits.explain_exit(problem, cluster.node(name))
+    if not problem.remedies:
         other_roles = cluster.without(name).roles().values()
         if "primary" in other_roles:
             problem.remedies = (cluster.make_remedy("rejoin", "copies the primary's data to it", node=name),)
         elif "replica" in other_roles:
             problem.remedies = (cluster.make_remedy("failover", "promotes a replica", old=name),)
-    raise problem
 
 
 def _upgrade_primary_conninfo(cluster: Cluster) -> None:
@@ -188,16 +196,23 @@ def reload_and_find_pending_restart(nodes: Sequence[Node], differing: Collection
 @contextlib.contextmanager
 def guard_startup(folder: Path, cluster: str, deadline_s: float) -> Iterator[None]:
     """Lock the cluster and hold its new ports during `up`. Add the cause to an error that the configuration causes."""
-    with lock_cluster(folder, cluster, deadline_s), local_ports.hold_chosen_ports():
-        try:
+    try:
+        with lock_cluster(folder, cluster, deadline_s, even_if_disk_full=False), local_ports.hold_chosen_ports():
             yield
-        except ClusterError as error:
-            if not error.remedies:
-                config_files.explain_startup_error(error)
+    except ClusterError as error:
+        if not error.remedies:
+            config_files.explain_startup_error(error)
+        raise
+    except OSError as error:
+        if not files.is_disk_full(error):
             raise
+        reason = f"the files of cluster {cluster} cannot be written ({error.strerror})"
+        raise ClusterError(reason, remedy=DISK_FULL_REMEDIES) from error
 
 
-def lock_cluster(folder: Path, cluster: str, deadline_s: float) -> contextlib.AbstractContextManager[None]:
+def lock_cluster(
+    folder: Path, cluster: str, deadline_s: float, *, even_if_disk_full: bool = True
+) -> contextlib.AbstractContextManager[None]:
     """Return the lock that serializes `up` and `down` of a cluster. Its file is in `folder`, next to the cluster.
 
     Raises WaitTimeout, which names the process that still holds the lock at the deadline.
@@ -210,6 +225,7 @@ def lock_cluster(folder: Path, cluster: str, deadline_s: float) -> contextlib.Ab
             remedy=make_text_remedy("try again when that process has ended"),
         ),
         deadline_s,
+        even_if_disk_full=even_if_disk_full,
     )
 
 

@@ -20,7 +20,7 @@ from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node
-from labkit.clusters.providers import config_files, settings_change, startup_checks
+from labkit.clusters.providers import config_files, server_exits, settings_change, startup_checks
 from labkit.clusters.providers.docker import compose_cli, container_limits, file_volumes, health_interval, own_container
 from labkit.clusters.providers.docker.container import PASSFILE, ContainerNetwork, ContainerServer, format_network_name
 from labkit.clusters.providers.docker.engine import Container, Engine
@@ -175,7 +175,7 @@ class DockerProvider:
                 cluster.nodes[0].wait_ready(READY_DEADLINE_S)
             startup_checks.start_all_nodes(cluster, READY_DEADLINE_S)
         cluster = self._build_cluster(engine, spec.name)  # the servers can now report their version
-        cluster.wait_streaming(READY_DEADLINE_S, skip_delayed=True)
+        server_exits.wait_streaming_or_exit(cluster, READY_DEADLINE_S)
         if spec.settings is not None and with_data:
             settings_change.warn_about_overrides(cluster, {*spec.settings, *config_files.parse_settings(kept_text)})
         return cluster

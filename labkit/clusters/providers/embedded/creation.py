@@ -22,6 +22,7 @@ from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_tex
 from labkit.clusters import app_privileges, connection_reuse, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import DATABASE, Node
+from labkit.clusters.providers import server_exits
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
 from labkit.clusters.providers.interface import ClusterSpec
@@ -282,7 +283,7 @@ def start_new_cluster(cluster: Cluster, deadline_s: float) -> None:
         node.control.start()
     for node in replicas:
         node.wait_ready(deadline_s)
-    cluster.wait_streaming(deadline_s)
+    server_exits.wait_streaming_or_exit(cluster, deadline_s)
     cluster.wait_for_catchup(deadline_s)  # otherwise a replica that is promoted now could be behind the others
 
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from labkit._internal import interrupts, paths
-from labkit._internal.files import write_atomically
+from labkit._internal.files import suppress_disk_full, write_atomically
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log, print_notice
 from labkit._internal.remedies import Remedy, make_text_remedy
@@ -21,7 +21,7 @@ from labkit.clusters import private_folders, sql
 from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node
-from labkit.clusters.providers import config_files, settings_change, startup_checks
+from labkit.clusters.providers import config_files, server_exits, settings_change, startup_checks
 from labkit.clusters.providers.embedded import cpu_quota, creation, low_level_backup, manual_start, relocation, state
 from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
@@ -108,9 +108,7 @@ class EmbeddedProvider:
             elif recorded.previous_servers:
                 relocation.take_down(recorded, purge=purge or recorded.phase == "creating")
             elif purge or recorded.phase == "creating":
-                # Mark the cluster incomplete, so that the next up or down finishes an interrupted purge.
-                recorded.phase = "creating"
-                state.write_cluster_state(paths.clusters_folder(), recorded)
+                _mark_incomplete(recorded)
                 self._stop_servers(recorded, "immediate")  # skip the clean shutdown: the data is deleted next
                 self._remove_cluster(recorded)
             else:
@@ -151,7 +149,8 @@ class EmbeddedProvider:
             replicas = [node for node in recorded.nodes if node.name != primary.name and not node.is_standalone]
             for node in replicas:
                 node.ready = False
-            state.write_cluster_state(paths.clusters_folder(), recorded)
+            with suppress_disk_full():  # deleting the replicas makes room for the second write
+                state.write_cluster_state(paths.clusters_folder(), recorded)
             for node in replicas:
                 server_account_files.kill_processes_and_delete_folder(node.folder)
             with primary.own_session() as connection:
@@ -254,7 +253,7 @@ class EmbeddedProvider:
                 cluster.node(node.name).control.start()
         for node in nodes:
             cluster.node(node.name).wait_ready(READY_DEADLINE_S)
-        cluster.wait_streaming(READY_DEADLINE_S, skip_delayed=True)
+        server_exits.wait_streaming_or_exit(cluster, READY_DEADLINE_S)
         for node in recorded.nodes:
             node.ready = node.ready or node in nodes or node.name == primary.name
 
@@ -336,7 +335,7 @@ class EmbeddedProvider:
             cluster = self.build_cluster(recorded, recorded.nodes)
             self._add_replicas(recorded, cluster, added, postgres, account)
         else:
-            cluster.wait_streaming(READY_DEADLINE_S, skip_delayed=True)
+            server_exits.wait_streaming_or_exit(cluster, READY_DEADLINE_S)
         state.write_cluster_state(clusters, recorded)
         settings_change.warn_about_overrides(cluster.without_standalone_nodes(), set_or_cleared)
         _resume_standalone_nodes(cluster)
@@ -466,6 +465,20 @@ class EmbeddedProvider:
             servers = server_account.choose_server_folder(folder / "servers", server_account.choose_server_account())
             server_account_files.kill_processes_and_delete_folder(servers)
             server_account_files.kill_processes_and_delete_folder(folder)
+
+
+def _mark_incomplete(recorded: ClusterState) -> None:
+    """Mark a cluster incomplete, so that the next up or down finishes an interrupted purge.
+
+    On a full disk, delete each PG_VERSION instead, so that no server starts on partly deleted data.
+    """
+    recorded.phase = "creating"
+    with suppress_disk_full():
+        state.write_cluster_state(paths.clusters_folder(), recorded)
+        return
+    for node in recorded.nodes:
+        if not any(path.is_symlink() for path in (node.folder, node.data_directory)):  # a purge follows no link
+            (node.data_directory / "PG_VERSION").unlink(missing_ok=True)
 
 
 def _resume_standalone_nodes(cluster: Cluster) -> None:
