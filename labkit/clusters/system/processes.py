@@ -235,6 +235,7 @@ def wait_for_exit(processes: Sequence[psutil.Process], deadline_s: float, what: 
                 raise WaitTimeout(f"timed out after {deadline_s:g} s waiting for {what} to exit; still running: {left}")
             # Poll fast at first, because during a failover this wait adds to the outage that is being measured.
             time.sleep(0.001 if waited_s < 0.05 else 0.005)
+    reap_children()  # the last process may have become a zombie just after `_has_exited` had tried to reap it
 
 
 def _has_exited(process: psutil.Process) -> bool:

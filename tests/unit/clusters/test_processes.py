@@ -5,10 +5,11 @@ import subprocess
 import sys
 
 import psutil
-from fixtures.process_state import interrupt_process_start
+from fixtures.process_state import interrupt_process_start, is_gone
 
 from labkit.clusters.providers.embedded import creation
 from labkit.clusters.system import processes, server_account
+from labkit.clusters.waiting import wait_until
 
 LISTENER_PROGRAM = """
 import socket, threading, time
@@ -32,3 +33,15 @@ def test_parallel_programs_are_all_killed_if_labkit_is_interrupted_while_startin
     programs = [(node, ["sleep", "60"], tmp_path) for node in ("pg2", "pg3")]
     with interrupt_process_start("sleep", count=2):
         creation.run_programs(programs, server_account.get_current_account())
+
+
+def test_server_that_exits_between_two_checks_leaves_no_zombie(tmp_path):
+    class ExitsWhenInspected(psutil.Process):
+        def status(self):
+            self.kill()
+            wait_until(lambda: is_gone(psutil.Process(self.pid)), 30, "the exit")
+            return super().status()
+
+    pid = processes.launch_detached(["sleep", "60"], server_account.get_current_account(), tmp_path / "log", tmp_path)
+    processes.wait_for_exit([ExitsWhenInspected(pid)], 30, "the program")
+    assert not psutil.pid_exists(pid)
