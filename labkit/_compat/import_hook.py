@@ -88,7 +88,8 @@ def _resolve_missing_name(module: ModuleType, name: str) -> Any:
     # `from package import submodule` calls `__getattr__` before it imports the submodule. Raise AttributeError for a
     # submodule that exists, so that Python goes on to import it.
     folders = vars(module).get("__path__")
-    if name.startswith("_") or (folders and PathFinder.find_spec(f"{module.__name__}.{name}", folders)):
+    is_private = name.startswith("_") and not name[1:2].isupper()  # a pickle may name a private class
+    if is_private or (folders and PathFinder.find_spec(f"{module.__name__}.{name}", folders)):
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
     return _aliases().resolve_old_name(module.__name__, name, level=4)
 

@@ -1,4 +1,4 @@
-"""Record a release: `make release NAME=0.3.0` lists its interface, and saves small runs and a cluster.
+"""Record a release: `make release NAME=0.3.0` lists its interface, and saves small runs, a cluster and pickles.
 
 Both steps run the code of the release's commit, in a temporary checkout and virtual environment.
 """
@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import click
-from releases import lists, storing
+from releases import lists, pickling, storing
 from releases.shown import HOME
 
 NOT_KEPT = ("derived", "logs", "latest", ".*")
@@ -81,6 +81,8 @@ def main(name: str, commit: str) -> None:
         try:
             run("storing", place, environment)
             keep(data, made)
+            run("pickling", place, environment)
+            shutil.move(data / pickling.ARCHIVE, made)
             # The keys of JSON output depend on a run's warnings, so list them for the runs that the tests will use.
             shutil.rmtree(data / "runs")
             shutil.copytree(lists.REFERENCE_RUNS, data / "runs")
