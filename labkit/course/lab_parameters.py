@@ -53,7 +53,12 @@ class LabParameters(Parameters):
     variables_changed_by_load: ClassVar[tuple[str, ...]] = ()
     """The variables with servers whose state after the lab's load is a result of that run."""
     added_parameters: ClassVar[tuple[str, ...]] = ()
-    """The parameters that older saved copies of the lab lack. In such a copy, the name only tags a job."""
+    """The parameters that older saved copies of the lab lack. In such a copy, the name only tags a job.
+
+    A parameter that takes effect in such a copy, as `fail_if` and `openapi_path` do, does not belong here.
+    """
+    without_spelling_check: ClassVar[tuple[str, ...]] = ()
+    """The added parameters for which a similar name is only a tag in every copy, because jobs may already use it."""
     can_resume: ClassVar[bool] = False
     """Whether the lab goes on from stored runs, perhaps days later."""
 
@@ -63,7 +68,8 @@ class LabParameters(Parameters):
     def check_variables(cls, namespace: MutableMapping[str, Any]) -> Self:
         """Validate a lab's variables, and replace those that are None or of the wrong type. Raises BadInput."""
         known = cls._list_names(namespace)
-        problems = notebook_parameters.check_parameter_names(namespace, [*known, *cls.unchecked], cls.added_parameters)
+        names = [*known, *cls.unchecked]
+        problems = notebook_parameters.check_parameter_names(namespace, names, cls.without_spelling_check)
         values = cls._select_used_values({name: namespace[name] for name in known if name in namespace})
         try:
             parameters = cls.build(values)
@@ -123,7 +129,8 @@ class ReadReplicasLab(LabParameters):
         "node_memory": memory_limit.LABEL,
     }
     setup_parameters = ("provider", "users", "node_memory")
-    added_parameters = ("node_memory",)
+    added_parameters = ("processes", "node_memory")
+    without_spelling_check = ("node_memory",)
     load_options: ClassVar = {
         "runs": ("users", "vus", "connections", "policy", "duration_s"),
         "limited": ("users", "vus", "policy"),
@@ -149,7 +156,7 @@ class ReadReplicasLab(LabParameters):
 
     @classmethod
     def label_variables(cls, namespace: Mapping[str, Any]) -> dict[str, Any]:
-        if namespace.get("processes") == AUTO:
+        if "processes" in cls._list_names(namespace) and namespace.get("processes") == AUTO:
             load = LoadTestOptions.build({name: namespace.get(name) for name in ("vus", "connections", "processes")})
             generators = load.limit_automatic_generators(load.connections // _LAB_1_REPLICAS).processes
             namespace = {**namespace, "processes": generators}
@@ -235,7 +242,8 @@ class OwnStackLab(LabParameters):
         "write_s": "seconds of writing before any failure",
     }
     setup_parameters = ("project",)
-    added_parameters = ADDED_PARAMETERS
+    added_parameters = ("repeats", "allow_overload", "allow_quota", *ADDED_PARAMETERS)
+    without_spelling_check = ADDED_PARAMETERS
     can_resume = True
 
     project: Any = None

@@ -148,11 +148,35 @@ def test_tags_that_resemble_node_memory_only_warn(capsys):
     assert [line.split("`")[1] for line in capsys.readouterr().err.splitlines()] == list(tags)
 
 
-def test_node_memory_is_a_tag_in_a_saved_copy_without_it(capsys):
-    lines = [line for line in read_parameter_cell(1).splitlines() if not line.startswith("node_memory")]
-    cells = ["\n".join(lines), "# Parameters\nnode_memory = 'x'\ncluster_name = 'mine'"]
-    variables, lab = {"In": cells}, LAB_PARAMETERS[1]
-    exec("\n".join(cells), variables)
-    lab.check_variables(variables)
-    assert capsys.readouterr().err.split("`")[1] == "node_memory"
+def run_saved_copy(number, absent, injected):
+    """Return the variables of a copy of a lab that lacks the parameter `absent`, after papermill's cell."""
+    lines = [line for line in read_parameter_cell(number).splitlines() if not line.startswith(f"{absent} =")]
+    variables = {"In": ["\n".join(lines), f"# Parameters\n{injected}\ncluster_name = 'mine'"]}
+    exec("\n".join(variables["In"]), variables)
+    return variables
+
+
+@pytest.mark.parametrize(
+    ("number", "name"),
+    [
+        *((1, name) for name in ("processes", "node_memory")),
+        *((4, name) for name in ("repeats", "allow_overload", "allow_quota", "search_method", "search_json")),
+    ],
+)
+def test_newer_parameter_is_a_tag_in_a_saved_copy_without_it(number, name, capsys):
+    variables, lab = run_saved_copy(number, name, f"{name} = 'x'\nfail_if = 'invalid'"), LAB_PARAMETERS[number]
+    assert lab.check_variables(variables).fail_if == "invalid"
+    assert capsys.readouterr().err.split("`")[1] == name
+    assert variables[name] == "x"
     assert "x" not in [*lab.label_variables(variables).values(), *lab.select_conditions(variables).values()]
+
+
+def test_saved_copy_still_checks_fail_if():
+    with pytest.raises(labkit.BadInput, match="fail_if"):
+        LAB_PARAMETERS[1].check_variables(run_saved_copy(1, "processes", "fail_if = 'x'"))
+
+
+def test_misspelt_processes_is_refused_only_by_a_copy_that_has_the_parameter():
+    LAB_PARAMETERS[1].check_variables(run_saved_copy(1, "processes", "proceses = 2"))
+    with pytest.raises(labkit.BadInput, match="processes"):
+        check(1, {"proceses": 2})
