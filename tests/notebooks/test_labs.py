@@ -104,7 +104,7 @@ def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     "provider",
     [
         pytest.param("embedded", marks=pytest.mark.quick),
-        pytest.param("docker", marks=[needs("docker"), pytest.mark.before_release]),
+        pytest.param("docker", marks=needs("docker")),
     ],
 )
 @pytest.mark.xdist_group("lab-1")

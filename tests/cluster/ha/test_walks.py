@@ -54,7 +54,6 @@ def test_recorded_fault_sequences_violate_no_cluster_invariant() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.before_release
 def test_random_fault_sequence_violates_no_cluster_invariant() -> None:
     """Under any fault: there is one primary, every loss of acknowledged rows is reported, and commits finish."""
     run_walks(str(WALKS))
