@@ -79,7 +79,7 @@ def listen_for_operations(nodes: Iterable[Node], listener: OperationListener) ->
 
 @contextlib.contextmanager
 def collect_failed_operations() -> Iterator[list[FailedOperation]]:
-    """Yield a list that receives this process's failed operations, which listeners are not told about."""
+    """Yield a list that receives this process's failed operations, which are not sent to listeners."""
     failures: list[FailedOperation] = []
     _failure_collectors[id(failures)] = failures
     try:

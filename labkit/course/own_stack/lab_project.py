@@ -11,12 +11,11 @@ from urllib.parse import urlsplit
 from labkit._internal import paths
 from labkit._internal.progress import print_notice, wait_for_enter
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.secret_masking import mask_secrets, redact_passwords
 from labkit.clusters.providers.compose import saved_settings
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.system import containerization, external_commands
 from labkit.course.own_stack.discovery import api_discovery, backend_ports, rejected_requests
-from labkit.course.own_stack.discovery.backend_api import ADDED_PARAMETERS, BackendApi
+from labkit.course.own_stack.discovery.backend_api import ADDED_PARAMETERS, BackendApi, mask_text
 from labkit.course.own_stack.example_stack import DEFAULT_URL, compose_example
 from labkit.errors import BadInput, RunNotFound
 from labkit.kit.measuring.notebook_runs import SERIES_NAMES
@@ -90,7 +89,7 @@ class LabProject:
     @staticmethod
     def mask(text: str) -> str:
         """Replace the passwords and tokens in a command or a request with asterisks."""
-        return mask_secrets(redact_passwords(text))
+        return mask_text(text)
 
     def _find_api(self, stack: ComposeCluster, parameters: MutableMapping[str, Any]) -> BackendApi:
         """Restore the settings and CPU limits that an aborted run left, and find the parameters that are None."""

@@ -50,7 +50,7 @@ def _mask_fields(value: Any) -> Any:
     return [_mask_fields(item) for item in value] if isinstance(value, list) else value
 
 
-def _mask_text(text: str) -> str:
+def mask_text(text: str) -> str:
     return mask_secrets(redact_passwords(text))
 
 
@@ -117,7 +117,7 @@ class BackendApi:
             "get-user": f"GET {self.get_path}",
             "search-users": f"{self.search_method} {self.describe_search()}",
         }
-        masked = {name: _mask_text(text) for name, text in requests.items()}
+        masked = {name: mask_text(text) for name, text in requests.items()}
         values = {name: self._describe_values(text) for name, text in requests.items()}
         return pd.DataFrame({"request": masked, "values": values}).rename_axis("query")
 
@@ -134,7 +134,7 @@ class BackendApi:
     def compute_read_checksum(self) -> int:
         """Return a checksum of the masked reads. It omits the method GET, as the checksums in stored runs do."""
         method = "" if self.search_method == "GET" else f"{self.search_method} "
-        return zlib.crc32(_mask_text(f"{self.get_path} {method}{self.describe_search()}").encode())
+        return zlib.crc32(mask_text(f"{self.get_path} {method}{self.describe_search()}").encode())
 
     @property
     def is_form_login(self) -> bool:
