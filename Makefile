@@ -49,6 +49,8 @@ PAPERMILL  = $(VENV_PATH) $(BIN)/papermill
 
 # A virtual environment stores absolute paths, so in a moved or copied clone its commands fail or run the original's labkit.
 # relocate-venv rewrites these paths. If the environment's Python no longer works, as on another machine, it is rebuilt.
+# On macOS, it also makes .venv a link to VISIBLE_VENV, because iCloud hides the files in .venv from Python.
+VISIBLE_VENV = venv-labkit
 RELOCATION_SCRIPT = labkit/_internal/venv_relocation.py
 CHECK_VENV_PYTHON = $(BIN)/python -I -B -c 'import os, sysconfig; os.stat(sysconfig.get_path("purelib"))' 2>/dev/null
 REBUILD  := $(if $(wildcard $(VENV)/pyvenv.cfg),$(shell $(CHECK_VENV_PYTHON) || echo rebuild-venv))
@@ -163,8 +165,13 @@ evidence: install-dev
 release: install-dev
 	PYTHONPATH=tests $(BIN)/python -m releases.record $(NAME) $(COMMIT)
 
-clean: $(RELOCATE) $(if $(REBUILD),$(VENV)/.installed)
-	@if [ -x $(BIN)/labkit ]; then $(BIN)/labkit down --all --purge; fi
+# The disk may be full, so do not repair the environment's paths: PYTHONPATH selects this folder's labkit without them.
+clean: $(if $(REBUILD),$(VENV)/.installed)
+	@if [ -e $(VENV) ] && [ ! $(VENV) -ef .venv ] && [ ! -f $(VENV)/pyvenv.cfg ] || [ $(VENV) -ef . ]; then \
+	  echo "Nothing was deleted: VENV=$(VENV) is not a folder that holds only a virtual environment."; exit 2; fi
+	@$(if $(RELOCATE),$(BIN)/python -I -S -B $(RELOCATION_SCRIPT) --check $(VENV))
+	@if [ -x $(BIN)/labkit ]; then PYTHONPATH=. $(BIN)/python -B $(BIN)/labkit down --all --purge; fi
+	@if [ -f $(VISIBLE_VENV)/pyvenv.cfg ] && { [ $(VENV) = .venv ] || [ $(VENV) -ef .venv ]; }; then rm -rf $(VISIBLE_VENV); fi
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
 
 # A rebuild keeps the kind of installation.
@@ -178,6 +185,7 @@ $(BIN)/python: $(REBUILD) | $(RELOCATE)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 	  { echo "labkit needs Python 3.11 or later; $(PYTHON) is older. Try: make PYTHON=python3.12 $(MAKECMDGOALS)"; exit 2; }
 ifeq ($(REBUILD),)
+	@if [ "$$(readlink $(VENV))" = $(VISIBLE_VENV) ]; then rm $(VENV); fi
 	@$(PYTHON) -m venv $(VENV)
 else
 	@$(PYTHON) -I -S $(RELOCATION_SCRIPT) --rebuild $(VENV)
@@ -198,4 +206,5 @@ $(VENV)/.installed $(VENV)/.installed-site $(VENV)/.installed-dev: pyproject.tom
 	@# Version 0.2 used the distribution name `labkit`, and its files would conflict.
 	@VIRTUAL_ENV=$(VENV) $(UV) pip uninstall --quiet labkit
 	@VIRTUAL_ENV=$(VENV) $(UV) pip install --quiet -c constraints.txt -e '$(PACKAGES)'
+	@$(BIN)/python -I -S $(RELOCATION_SCRIPT) $(VENV)
 	@touch $(VENV)/.installed $@

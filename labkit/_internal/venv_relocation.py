@@ -1,4 +1,4 @@
-"""The Makefile's repair of a virtual environment whose clone was moved or copied.
+"""The Makefile's repair of a virtual environment whose clone was moved or copied, or may be in iCloud.
 
 The scripts' shebangs, the activation scripts and the editable installation hold absolute paths. Rewriting them needs no
 network, and keeps the packages that the user added. The Makefile runs this file by its path, in the clone's folder.
@@ -12,6 +12,8 @@ import os
 import re
 import shlex
 import shutil
+import stat
+import subprocess
 import sys
 import venv
 from collections.abc import Iterator
@@ -31,6 +33,7 @@ _ACTIVATION_LINE = re.compile(
 )
 _MAX_SHEBANG_BYTES = 127  # Linux before 5.1
 _UNPINNED_PACKAGES = {"pip", "setuptools", "labkit", "postgres-labkit"}
+_VISIBLE_FOLDER = "venv-labkit"  # also in the Makefile and .gitignore
 
 _Edits = Iterator[tuple[Path, str]]
 """Files, each with its new text."""
@@ -57,7 +60,52 @@ def rebuild_environment(environment: Path, clone: Path) -> None:
     print(f"The Python of {environment} no longer works, so the environment is rebuilt.")
     if added := sorted(installed - pinned - _UNPINNED_PACKAGES):
         print(f"This removes the packages that you added. To restore them, run: pip install {' '.join(added)}")
-    venv.create(environment, clear=True, symlinks=True, with_pip=True)
+    venv.create(environment.resolve(), clear=True, symlinks=True, with_pip=True)
+
+
+def _unhide_environment(environment: Path, clone: Path) -> None:
+    """Keep the .pth files of the clone's .venv visible. One of them is labkit's editable installation.
+
+    iCloud sets UF_HIDDEN on everything below a folder whose name begins with a dot, and Python skips hidden .pth files.
+    iCloud may set the flag at any time, so on macOS the environment moves before that happens.
+    """
+    if environment != clone / ".venv":
+        return
+    if not environment.is_symlink() and (sys.platform == "darwin" or _skips_editable_path(environment, clone)):
+        _move_behind_link(environment, clone / _VISIBLE_FOLDER)
+    if sys.platform == "darwin":
+        for file in _find_in_packages(environment, "*.pth"):
+            if (flags := os.lstat(file).st_flags) & stat.UF_HIDDEN:
+                os.lchflags(file, flags & ~stat.UF_HIDDEN)
+
+
+def _skips_editable_path(environment: Path, clone: Path) -> bool:
+    """Return whether labkit's .pth file exists, but does not put `clone` on the environment's sys.path."""
+    if not _find_in_packages(environment, "*labkit.pth"):
+        return False
+    program = "import os, sys; sys.exit(sys.argv[1] not in map(os.path.realpath, sys.path))"
+    return subprocess.call([environment / "bin" / "python", "-I", "-B", "-c", program, clone]) != 0
+
+
+def _move_behind_link(environment: Path, destination: Path) -> None:
+    """Rename the environment, and leave a relative link, which keeps its stored paths valid and follows the clone."""
+    if (destination / "pyvenv.cfg").exists() and not destination.is_symlink():
+        shutil.rmtree(destination)  # left by `rm -rf .venv`, or by a copy that followed the link
+    if os.path.lexists(destination):
+        sys.exit(f"labkit needs the name {destination} for its virtual environment. Rename it, and run make again.")
+    environment.rename(destination)
+    try:
+        environment.symlink_to(destination.name)
+    except OSError as error:
+        destination.rename(environment)
+        sys.exit(f"Cannot make {environment} a link to {destination.name}: {error.strerror}.")
+    print(f".venv is now a link to {destination.name}, because iCloud can hide the files in .venv from Python.")
+
+
+def _resolve_environment(path: Path, clone: Path) -> Path:
+    """Resolve all links in the environment's path, except labkit's own link .venv."""
+    link = clone / ".venv"
+    return link if path.resolve() == link.resolve() == clone / _VISIBLE_FOLDER else path.resolve()
 
 
 def _refuse_shared_environment(environment: Path, clone: Path) -> None:
@@ -152,9 +200,10 @@ def _read_text(file: Path) -> str:
 
 
 if __name__ == "__main__":
-    folders = Path(sys.argv[-1]).resolve(), Path.cwd()
+    folders = _resolve_environment(Path(sys.argv[-1]), Path.cwd()), Path.cwd()
     _refuse_shared_environment(*folders)
     if "--rebuild" in sys.argv:
         rebuild_environment(*folders)
-    else:
+    elif "--check" not in sys.argv:
         relocate_environment(*folders)
+        _unhide_environment(*folders)

@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import shutil
+import stat
 import subprocess
 import sys
 import venv
@@ -22,6 +23,17 @@ STUB_MODULE = """
 import pathlib, sys
 with (pathlib.Path(__file__).parent / "calls").open("a") as calls:
     print(sys.prefix, *sys.argv[1:], file=calls)
+"""
+# Skips .pth files below a folder whose name begins with a dot, as Python does in iCloud.
+ICLOUD_HOOK = "import os, site; '/.venv/' in os.path.realpath(sitedir) and setattr(site, 'addpackage', lambda *_: None)"
+# Runs the relocation script as on macOS with hidden files, and prints each change of flags.
+AS_ON_MACOS = """
+import os, runpy, shutil, stat, subprocess, sys, types, venv
+sys.platform, lstat = "darwin", os.lstat
+hidden = types.SimpleNamespace(st_flags=stat.UF_HIDDEN | stat.UF_NODUMP)
+os.lstat = lambda path, **options: hidden if str(path).endswith(".pth") else lstat(path, **options)
+os.lchflags = print
+runpy.run_path("labkit/_internal/venv_relocation.py", run_name="__main__")
 """
 
 
@@ -48,6 +60,8 @@ def create_clone(clone: Path, environment: Path | None = None) -> Path:
         (environment / PACKAGES / f"{package}.dist-info").mkdir()
     for stamp in (".installed", ".installed-dev"):
         (environment / stamp).touch()
+    if sys.platform == "darwin":  # where .venv becomes a link
+        run(clone, f"make install VENV={os.path.relpath(environment, clone)}")
     return clone
 
 
@@ -154,8 +168,9 @@ def test_activated_clone_with_a_space_installs_with_its_own_uv(tmp_path):
     assert len(read_calls(clone)) == 1
 
 
-def test_clean_refuses_a_venv_that_rm_would_split(original):
-    run(original, "make clean VENV='labkit environment'", succeeds=False)
+@pytest.mark.parametrize("environment", ["'labkit environment'", "labkit", "$PWD"])
+def test_clean_refuses_a_venv_that_names_sources(original, environment):
+    run(original, f"make clean VENV={environment}", succeeds=False)
     assert (original / "labkit").exists()
 
 
@@ -165,3 +180,53 @@ def test_at_most_six_workers_start_unless_the_user_sets_more(original, cores, se
     tools = shlex.quote(str(original / "tools"))
     output = run(original, f'{setting} PATH={tools}:"$PATH" make -n unit test test-more test-all coverage')
     assert re.findall(r"pytest -n (\d+)", output) == [workers] * 5
+
+
+@pytest.fixture
+def in_icloud(original: Path) -> Path:
+    """A clone of an earlier release, whose .venv is a folder with hidden .pth files."""
+    run(original, "if [ -L .venv ]; then rm .venv && mv venv-labkit .venv; fi")
+    (original / ".venv" / PACKAGES / "000_icloud.pth").write_text(ICLOUD_HOOK)
+    assert "ModuleNotFoundError" in run(original, ".venv/bin/labkit", succeeds=False)
+    return original
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "mv original other",
+        "cp -RPp original other",
+        "cp -RPp original other && rm other/.venv && cp -RPp other/venv-labkit other/.venv",  # the link was followed
+    ],
+)
+def test_clone_in_icloud_works_after_make_also_if_moved_or_copied(in_icloud, command):
+    run(in_icloud, "make report && .venv/bin/labkit && .venv/bin/python -I -c 'import stub' && rm calls")
+    run(in_icloud.parent, command)
+    other, before = in_icloud.with_name("other"), list_files(in_icloud)
+    run(other, "make install && .venv/bin/labkit status")
+    assert read_calls(other) == [f"{other}/.venv status"]
+    assert (other / ".venv" / PACKAGES / "added_by_user-1.0.dist-info").exists()
+    run(other, "make clean")
+    assert not list(other.glob("*venv*"))
+    assert all((other / name).exists() for name in FILES)
+    assert list_files(in_icloud) == before
+
+
+def test_macos_moves_the_environment_in_advance_and_clears_only_the_hidden_flag(original):
+    output = run(original, f".venv/bin/python -I -S -c {shlex.quote(AS_ON_MACOS)} .venv")
+    assert (original / ".venv").readlink() == Path("venv-labkit")
+    assert f"labkit.pth {stat.UF_NODUMP}\n" in output
+
+
+def test_users_folder_with_the_environments_name_is_kept(in_icloud):
+    write_program(in_icloud / "venv-labkit/notes", "")
+    assert "venv-labkit" in run(in_icloud, "make install", succeeds=False)
+    run(in_icloud, "make clean")
+    assert (in_icloud / "venv-labkit/notes").exists()
+
+
+def test_clean_writes_no_file_even_in_a_copy_in_icloud(in_icloud):
+    copy = copy_clone(in_icloud)
+    (copy / "stub.py").write_text("import sys; print('copy:', *sys.argv[1:])")
+    assert "copy: down --all --purge" in run(copy, "ulimit -f 0 && make clean")
+    assert not list(copy.glob("*venv*"))
