@@ -74,9 +74,9 @@ def main(rounds: int, seconds: float, most: int, connections: int) -> None:
                         seed=r,
                         part=Path(folder) / "ops.parquet",
                     )
-                    psutil.cpu_percent()
+                    psutil.cpu_percent(percpu=True)  # macOS may repeat an earlier total
                     result = merge_shard_results(generators[n].run_sharded_load(spec))
-                    host_cpu[n].append(psutil.cpu_percent())
+                    host_cpu[n].append(statistics.fmean(psutil.cpu_percent(percpu=True)))
                 rates[n].append(result.measured / ((result.to_ns - result.warm_until_ns) / 1e9))
                 generator_cpu[n].append(result.generator_cpu_percent)
     finally:

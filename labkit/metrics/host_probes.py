@@ -7,6 +7,7 @@ import contextlib
 import ipaddress
 import os
 import socket
+import sys
 import time
 from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,7 @@ from typing import Any
 
 import psutil
 
-from labkit.clusters.capabilities import KernelReader, SupportsSeparateKernel
+from labkit.clusters.capabilities import CpuTimes, KernelReader, SupportsSeparateKernel
 from labkit.clusters.node import Node
 from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
@@ -35,6 +36,16 @@ NO_CPU_ACCOUNTING = (
     "this system has no CPU accounting: the CPU time of other programs and the hypervisor's steal time are unknown"
 )
 _LOAD_AVERAGES = ("load1", "load5", "load15")
+
+
+def _read_cpu_times() -> CpuTimes:
+    """Return the seconds that all cores together have spent in each state.
+
+    macOS serves only 2 to 10 requests a second for the totals (host_statistics), and then repeats its last response.
+    The counters of each core have no such limit. On Linux their sum is less exact, because each is rounded to a tick.
+    """
+    cores = psutil.cpu_times(percpu=True) if sys.platform == "darwin" else [psutil.cpu_times()]
+    return CpuTimes(*(sum(getattr(core, state, 0.0) for core in cores) for state in CpuTimes._fields))
 
 
 class HostProbe(Probe):
@@ -81,7 +92,7 @@ class HostProbe(Probe):
         values: dict[str, float] = dict(zip(_LOAD_AVERAGES, psutil.getloadavg(), strict=True))
         if procfs.HAS_PROCFS:
             values["runnable"] = procfs.count_runnable_tasks()
-        return values | self._compute_cpu_metrics(psutil.cpu_times())
+        return values | self._compute_cpu_metrics(_read_cpu_times())
 
     def _compute_cpu_metrics(self, times: Any) -> dict[str, float]:
         """Return the host's CPU time counters, and `cpu_percent` since the previous reading if there was one."""

@@ -20,9 +20,10 @@ def idle_cores(monkeypatch):
     """Make the sampler see as many idle cores again as the machine has, whatever the other tests use."""
     read_times = psutil.cpu_times
 
-    def add_idle_time():
+    def add_idle_time(percpu=False):
         times = read_times()
-        return times._replace(idle=times.idle + CORES * time.monotonic())
+        times = times._replace(idle=times.idle + CORES * time.monotonic())
+        return [times] if percpu else times
 
     monkeypatch.setattr(psutil, "cpu_times", add_idle_time)
     monkeypatch.setattr(psutil, "cpu_count", lambda **_: 2 * CORES)

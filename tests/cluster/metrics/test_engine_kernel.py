@@ -51,7 +51,7 @@ def other_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(platform, "release", lambda: "24.1.0")
     monkeypatch.setattr(psutil, "cpu_count", lambda **_: 777)
     monkeypatch.setattr(psutil, "getloadavg", lambda: (-1.0, -1.0, -1.0))
-    monkeypatch.setattr(psutil, "cpu_times", lambda: frozen)
+    monkeypatch.setattr(psutil, "cpu_times", lambda percpu=False: [frozen] if percpu else frozen)
     monkeypatch.setattr(engine_kernel, "_SCRIPT", f"{engine_kernel._SCRIPT} # {NAME}")  # for `list_sidecars`
 
 
