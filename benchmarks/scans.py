@@ -38,7 +38,7 @@ from benchmarks.scan_tables import (
 from labkit._internal import paths
 from labkit.clusters.node import Node
 from labkit.clusters.sql import Connection
-from labkit.clusters.system import binaries
+from labkit.clusters.system import binaries, procfs
 
 PAGES = 1328
 """The size of every table, in pages. That is 300,000 of the narrowest rows."""
@@ -339,6 +339,8 @@ def _default_bin_folders() -> list[Path]:
 @click.option("--rounds", default=12, show_default=True, type=click.IntRange(3))
 def main(folders: tuple[Path, ...], rounds: int) -> None:
     """Measure the PostgreSQL binaries in each of FOLDERS. The default is Debian's 15, labkit's own, and CI's 19."""
+    if not procfs.has_io_counters():  # pg_stat_io cannot distinguish the disk from the page cache
+        raise click.ClickException("this benchmark needs /proc/PID/io, which this kernel lacks")
     began = time.monotonic()
     for folder in folders or _default_bin_folders():
         for results in measure_version(folder.absolute(), rounds):

@@ -1,8 +1,8 @@
 """The probes of one server: its SQL statistics and its resource usage.
 
 Connections come from pg_stat_activity, replica lag from pg_stat_replication, and the size of pg_wal from
-pg_ls_waldir(). The server's provider measures CPU, memory, I/O and the size of the data directory. Without /proc, the
-I/O of an embedded server comes from pg_stat_io.
+pg_ls_waldir(). The server's provider measures CPU, memory, I/O and the size of the data directory. Without
+/proc/PID/io, the I/O of an embedded server comes from pg_stat_io.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ class ServerStatisticsProbe(Probe):
         self._wal_bytes: float | None = None
         self._wal_size_due_s = 0.0
         self._read_activity: ReadActivity | None = None  # from the previous sample, if the replica was stale then
-        self._needs_io_statistics = not procfs.HAS_PROCFS and isinstance(node.control, EmbeddedServer)
+        self._needs_io_statistics = isinstance(node.control, EmbeddedServer) and not procfs.has_io_counters()
 
     async def read(self) -> list[Reading]:
         try:

@@ -15,8 +15,7 @@ from labkit.results.store import Run
 
 MIN_ECDF_SHARE = 0.002
 """Plots omit the fastest 0.2 % of requests, which would stretch the log axis and compress the rest of the curve."""
-_SOURCES_WITHOUT_PROCFS = {
-    "memory_bytes": "A rough estimate from psutil's resident set sizes",
+_PG_STAT_IO_WARNINGS = {
     "read_bytes_per_s": "From pg_stat_io; reads include page cache hits",
     "written_bytes_per_s": "From pg_stat_io, which can report writes late",
 }
@@ -116,12 +115,21 @@ def _has_suspended_servers(run: Run) -> bool:
     return run.record.provider == "embedded" and {"cpu_limit_cores", "node_load"} <= metrics
 
 
+def has_estimated_memory(run: Run) -> bool:
+    """Return whether the servers' memory was estimated from resident set sizes, as on macOS."""
+    if run.record.memory_is_estimated is None:  # Before 0.10.0, only a system without /proc used pg_stat_io.
+        return run.record.disk_write_source == "pg_stat_io"
+    return run.record.memory_is_estimated
+
+
 def warn_about_metric(runs: Collection[Run], metric: MetricDefinition) -> str:
     """Return a warning about the metric's accuracy in these runs; empty if there is none."""
     if disk_write_counter.WRITE_RATE in metric.columns and any(map(disk_write_counter.may_overcount_disk_writes, runs)):
         return disk_write_counter.OVERCOUNT_WARNING
     if "node_load" in metric.columns and any(map(_has_suspended_servers, runs)):
         return "Time in which the CPU quota suspended a server is not counted"
+    if "memory_bytes" in metric.columns and any(map(has_estimated_memory, runs)):
+        return "A rough estimate from psutil's resident set sizes"
     if any(run.record.disk_write_source == "pg_stat_io" for run in runs):
-        return next((source for column, source in _SOURCES_WITHOUT_PROCFS.items() if column in metric.columns), "")
+        return next((warning for column, warning in _PG_STAT_IO_WARNINGS.items() if column in metric.columns), "")
     return ""

@@ -80,6 +80,14 @@ def sum_cpu_ticks(fields: list[bytes]) -> int:
     return sum_own_cpu_ticks(fields) + sum_children_cpu_ticks(fields)
 
 
+def has_io_counters() -> bool:
+    """Return whether /proc/PID/io exists. It needs CONFIG_TASK_IO_ACCOUNTING, which some kernels of WSL2 lack."""
+    try:
+        return HAS_PROCFS and bool(read_proc_file("/proc/self/io"))
+    except OSError as error:
+        return isinstance(error, PermissionError)
+
+
 def can_list_children() -> bool:
     """Return whether /proc lists the children of a process, as Linux does with CONFIG_PROC_CHILDREN."""
     return HAS_PROCFS and os.access(f"/proc/self/task/{os.getpid()}/children", os.R_OK)

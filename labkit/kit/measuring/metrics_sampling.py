@@ -45,7 +45,11 @@ def sample_all_metrics(
 
     Record `pg_stat_replication` before and after, and what the servers log meanwhile.
     """
-    run.update(replication=_read_replication_status(cluster), disk_write_source=_name_disk_write_source(cluster))
+    run.update(
+        replication=_read_replication_status(cluster),
+        disk_write_source=_name_disk_write_source(cluster),
+        memory_is_estimated=cluster.provider == "embedded" and not procfs.HAS_PROCFS,
+    )
     extra = extra_sources or ExtraMetricSources()
     pids = {GENERATOR: generators, **extra.pids}
     probes, ports = _create_container_probes(cluster)
@@ -84,7 +88,7 @@ def _record_container_exits(
 
 
 def _name_disk_write_source(cluster: Cluster) -> str | None:
-    if cluster.provider == "embedded" and not procfs.HAS_PROCFS:
+    if cluster.provider == "embedded" and not procfs.has_io_counters():
         return "pg_stat_io"
     return _DISK_WRITE_SOURCES.get(cluster.provider)
 

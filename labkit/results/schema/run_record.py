@@ -311,8 +311,9 @@ class RunRecord(StoredModel, Generic[B]):
     replication_after: list[ReplicationStatRow] = []
     not_measured: dict[str, dict[str, str]] = {}  # node -> metric -> why there are no samples of it
     # The counter behind `written_bytes_total`. None for embedded servers: `write_bytes`, which can be far too high.
-    # `pg_stat_io` marks a system without /proc: reads also come from that view, and memory is estimated from RSS.
+    # `pg_stat_io` marks a system without /proc/PID/io: reads also come from that view.
     disk_write_source: str | None = None
+    memory_is_estimated: bool | None = None  # whether the servers' `memory_bytes` is derived from resident set sizes
     sampler: SamplerOverhead | None = None
     found_per_s: float | None = None  # max-throughput only: the highest sustained rate; None if there was none
     demonstrations: list[StoppedReplicaCommit] = []  # quorum-commit only: commits with replicas stopped
@@ -368,6 +369,7 @@ class UpdatableRunFields(TypedDict, total=False):
     replication_after: Sequence[ReplicationStatRow]
     not_measured: Mapping[str, Mapping[str, str]]
     disk_write_source: str | None
+    memory_is_estimated: bool | None
     sampler: SamplerOverhead
     found_per_s: float | None
     demonstrations: Sequence[StoppedReplicaCommit]

@@ -17,10 +17,12 @@ from fixtures.clusters import MakeCluster, server
 from fixtures.process_state import is_gone
 
 import labkit
+from labkit.analysis.charts.over_time import build_overview_chart
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.system import background_agents, owner_access, processes, procfs, server_account
 from labkit.clusters.waiting import wait_until
 from labkit.ha.failover import fencing
+from labkit.metrics import server_probe
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc and capabilities")
 
@@ -129,6 +131,22 @@ def remove_io_files(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(procfs, "read_proc_file", lambda path: read(f"{path}-absent" if path.endswith("/io") else path))
 
 
+def test_kernel_without_io_counters_uses_pg_stat_io_and_keeps_exact_memory(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster(replicas=0)
+    with cluster.primary().connect() as connection:
+        if connection.info.server_version < 180000:
+            pytest.skip("pg_stat_io counts bytes since PostgreSQL 18")
+    remove_io_files(monkeypatch)
+    run = labkit.load_test(cluster, "SELECT 1", rate=50, duration_s=2, sample_interval_s=0.1)
+    assert run.resources()[DISK_COLUMNS].count().all()
+    assert not set(DISK_COLUMNS) & set(labkit.frames.not_measured(run)["metric"])
+    chart = build_overview_chart(run).html()
+    assert "page cache hits" in chart
+    assert "psutil" not in chart
+
+
 @pytest.mark.parametrize("cause", ["CONFIG_TASK_IO_ACCOUNTING", "SYS_PTRACE"])
 def test_unreadable_io_counters_are_missing_alone_with_their_reason(
     cause: str, make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
@@ -143,9 +161,10 @@ def test_unreadable_io_counters_are_missing_alone_with_their_reason(
         run = request.getfixturevalue("in_container")(measure)
     else:
         remove_io_files(monkeypatch)
+        monkeypatch.setattr(server_probe, "_FIRST_VERSION_WITH_IO_BYTES", sys.maxsize)  # as before PostgreSQL 18
         run = measure()
     usage = run.resources()
-    assert run.record.disk_write_source == "wchar"
+    assert run.record.disk_write_source == ("wchar" if cause == "SYS_PTRACE" else "pg_stat_io")
     assert usage[["cpu_percent", "memory_bytes", "load1"]].count().all()
     assert not usage[DISK_COLUMNS].count().any()
     reasons = labkit.frames.not_measured(run).query("node == 'pg1'").set_index("metric")["reason"]

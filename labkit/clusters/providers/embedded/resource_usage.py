@@ -5,7 +5,7 @@ when a backend exits, because the kernel adds a reaped child's CPU time and I/O 
 
 Written bytes are `wchar` of /proc/PID/io: the bytes passed to write(2), as in pg_stat_io. PostgreSQL uses send(2) for
 its sockets, which `wchar` does not count. `write_bytes` would count a whole folio of the page cache, up to megabytes,
-each time a commit changes 8 kB of it.
+each time a commit changes 8 kB of it. If the kernel lacks that file, the sampler takes I/O from pg_stat_io.
 
 On macOS, psutil gives an unprivileged user only a process's CPU time and resident set size (RSS): `memory_full_info`
 needs root, and `io_counters` does not exist. So memory is an estimate, and the sampler takes I/O from pg_stat_io.
@@ -208,7 +208,10 @@ def explain_unmeasured_metrics(pid: int | None) -> dict[str, str]:
     except PermissionError:
         reason = "labkit may not read /proc/PID/io of the server; in a container, add the capability SYS_PTRACE"
     except OSError:
-        reason = "this kernel does not count the I/O of a process: it has no /proc/PID/io (CONFIG_TASK_IO_ACCOUNTING)"
+        reason = (
+            "this kernel has no /proc/PID/io (CONFIG_TASK_IO_ACCOUNTING), "
+            "so disk I/O needs pg_stat_io of a running PostgreSQL 18 or later"
+        )
     else:
         return UNMEASURED_METRIC_REASONS
     return UNMEASURED_METRIC_REASONS | {"read_bytes": reason, "written_bytes": reason}
