@@ -96,6 +96,7 @@ def test_copies_are_independent_of_their_original(home):
     before = list_files(old)
     for target in (home / "private", home.parent / "public"):
         with data_in(copy_folder(home, target)):
+            assert invoke("up", "--replicas", "0").exit_code == 0
             assert labkit.up("lab", 0).primary().port != cluster.nodes[0].port
             assert insert_and_count() == 2
             labkit.down("lab", purge=True)
