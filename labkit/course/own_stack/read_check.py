@@ -109,6 +109,7 @@ def _name_server(scans: pd.Series[float]) -> str:
 
 def _measure_request(groups: _Sessions, request: ApiRequest, background: pd.Series[float]) -> pd.Series[float]:
     """Return each counter's median increase per request, without its `background` increase per second."""
+    _repeat_request(request, _WINDOW_S)  # so that its sessions first report the previous request's last scans
     windows = []
     for _ in range(_MAX_WINDOWS):
         counts_per_s, requests_per_s = _measure_window(groups, request)
