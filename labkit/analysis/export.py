@@ -148,7 +148,7 @@ def _build_k6_metrics(blocks: list[MeasuredBlock], tags: str) -> dict[str, Any]:
     if succeeded:
         times = {
             "avg": stats["mean_ms"],
-            "min": min(block.fastest_ms for block in blocks),
+            "min": float(np.min([block.fastest_ms for block in blocks])),  # NaN if any block's is unknown
             "med": stats["p50_ms"],
             "max": stats["max_ms"],
             "p(90)": stats["p90_ms"],

@@ -18,7 +18,8 @@ _HEADING = re.compile(r"TOTAL RESULTS|(?P<breakdown>[^\0->@-~] ?(?:SCENARIO|GROU
 _METRIC = re.compile(r"(?:\b(?P<name>\w++)|^[^{]*+\{ ?(?P<tags>.{1,300}?) ?\})[.…]++: ?(?P<values>.*)")
 _STATISTIC = r"(avg|min|med|max|p\([\d.]+\))="
 _NUMBER = r"(\d+(?:\.\d+)?)"
-_DURATION = re.compile(rf"{_STATISTIC}(?:(\d+)h)?(?:(\d+)m)?{_NUMBER}([mnu]?|[?\x80-\uffff]+)s")
+# "max=1h1m2s", or "min=-512345ns" after a step of the clock
+_DURATION = re.compile(rf"{_STATISTIC}(-?)(?:(\d+)h)?(?:(\d+)m)?{_NUMBER}([mnu]?|[?\x80-\uffff]+)s")
 _UNIT_MS = {"": 1e3, "m": 1.0, "n": 1e-6}  # any other prefix means microseconds
 _USED = ("checks", "http_req_duration", "http_req_failed", "http_reqs", "iteration_duration", "iterations")
 _ROUNDING_WARNING = "k6 rounded the times in line %d to 10 ms, and any 0.00s is omitted: use --summary-time-unit ms"
@@ -104,11 +105,18 @@ def _parse_values(name: str, text: str) -> dict[str, float] | None:
         total = float(rate[4]) + (0 if rate[3] else passes)
         matches_percent = abs(100 * passes - percent * total) <= 0.1 * total
         return {"passes": passes, "fails": total - passes} if matches_percent else None
+    return _parse_durations(text)
+
+
+def _parse_durations(text: str) -> dict[str, float] | None:
+    """Parse statistics such as `avg=4.2ms max=1s` into milliseconds. Return None if the text is malformed."""
     values = {}
-    for word in (word for word in text.split() if not word.startswith("count=") and not word.endswith("=0.00s")):
+    for word in text.split():
+        if word.startswith("count=") or word.endswith(("=0.00s", "=-0.00s")):
+            continue
         if not (duration := _DURATION.fullmatch(word)):
             return None
-        statistic, hours, minutes, amount, prefix = duration.groups("0")
+        statistic, minus, hours, minutes, amount, prefix = duration.groups("0")
         time_ms = 3.6e6 * float(hours) + 6e4 * float(minutes) + float(amount) * _UNIT_MS.get(prefix, 1e-3)
-        values[statistic] = round(time_ms, 6)
+        values[statistic] = round(-time_ms if minus else time_ms, 6)
     return values if text else None

@@ -9,9 +9,10 @@ Times in JSON are in milliseconds, whatever `summaryTimeUnit` is. See "Custom su
 
 from __future__ import annotations
 
+import logging
 import math
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -23,11 +24,17 @@ from labkit.errors import BadInput
 from labkit.results.k6_printed_summary import has_printed_metrics, parse_printed_summaries
 from labkit.results.schema import GeneratorSummary
 
+log = logging.getLogger(__name__)
+
 _PERCENTS = {"min": 0.0, "med": 50.0, "max": 100.0}
 _PERCENTILE = re.compile(r"p\(?(\d+(?:\.\d+)?)\)?")
 _LABKIT_METRIC = re.compile(r"iterations\{workload:.*,arm:.*\}")
 _JSON_METRICS = re.compile(r'"metrics"\s*:\s*[{\[]')  # "metrics": {
 _MAX_MIB = 16
+_NEGATIVE_TIME_WARNING = (
+    "%s: k6 reports a negative minimum latency, as after a step of the clock; "
+    "negative figures are omitted, and the others include the mistimed requests"
+)
 
 
 class IterationSummary(GeneratorSummary):
@@ -53,13 +60,16 @@ def looks_like_summary(file: Path) -> bool:
     return bool(_JSON_METRICS.search(text)) or has_printed_metrics(text)
 
 
-def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None) -> GeneratorSummary:
+def read_k6_summary(
+    file: Path, tags: str = "", measured_s: float | None = None, *, warn: bool = True
+) -> GeneratorSummary:
     """Read the request statistics from a k6 summary, or the iteration statistics if the test sent no HTTP requests.
 
     Args:
         tags: count only requests with these k6 tags, such as `phase:measured`. k6 reports a metric by tag only if the
             test defines a threshold on that tagged metric.
         measured_s: how long those requests were sent; by default the duration of the test.
+        warn: whether to log a warning if the minimum latency is negative.
 
     Only the percentiles in the summary are returned; by default k6 omits p99. Raises BadInput if the summary is
     invalid, naming the file and the field.
@@ -67,7 +77,7 @@ def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None)
     first, *others = _read_metrics(file)
     if others:
         raise BadInput(f"{file} contains {len(others) + 1} k6 summaries; save each in a file of its own")
-    return _compute_totals(_K6Summary(file, first, tags), measured_s)
+    return _compute_totals(_K6Summary(file, first, tags), measured_s, warn=warn)
 
 
 def read_k6_summaries(file: Path) -> list[GeneratorSummary]:
@@ -75,7 +85,7 @@ def read_k6_summaries(file: Path) -> list[GeneratorSummary]:
     return [_compute_totals(_K6Summary(file, metrics, ""), None) for metrics in _read_metrics(file)]
 
 
-def _compute_totals(summary: _K6Summary, measured_s: float | None) -> GeneratorSummary:
+def _compute_totals(summary: _K6Summary, measured_s: float | None, *, warn: bool = True) -> GeneratorSummary:
     file = summary.file
     over_http = summary.metric("http_reqs") is not None
     counter = summary.metric("http_reqs" if over_http else "iterations")
@@ -90,18 +100,20 @@ def _compute_totals(summary: _K6Summary, measured_s: float | None) -> GeneratorS
     errors = _count_errors(summary, requests, over_http=over_http)
     if errors > requests:
         raise _make_error(file, f"http_req_failed counts {errors} failures, but http_reqs only {requests} requests")
-    trend = _find_success_duration_metric(summary, errors) if over_http else summary.metric("iteration_duration")
+    trend = _find_success_duration_metric(summary, errors, over_http=over_http)
     # In a summary that labkit exported, each k6 iteration is one request.
     counts_requests = over_http or any(map(_LABKIT_METRIC.fullmatch, summary.metrics))
     # Report no latency if no request succeeded (k6 writes zeros then), or if only iterations were timed.
     if errors == requests or not counts_requests:
         trend = None
+    if warn and trend and trend.has_negative_minimum():
+        log.warning(_NEGATIVE_TIME_WARNING, file)
     totals = (GeneratorSummary if counts_requests else IterationSummary)(
         measured_s=measured_s,
         requests=requests,
         errors=errors,
         mean_ms=_read_mean(trend),
-        percentiles_ms=_read_percentiles(trend) if trend else {},
+        percentiles_ms=_read_percentiles(trend),
         turn_ms=_read_mean(summary.metric("iteration_duration")),
     )
     return _classify_http_totals(summary, totals) if over_http else totals
@@ -125,17 +137,21 @@ def _count_errors(summary: _K6Summary, requests: int, *, over_http: bool) -> int
     return min(int(checks.number("fails")), requests) if checks else 0  # one request may fail several checks
 
 
-def _find_success_duration_metric(summary: _K6Summary, errors: int) -> _K6Metric | None:
+def _find_success_duration_metric(summary: _K6Summary, errors: int, *, over_http: bool) -> _K6Metric | None:
+    if not over_http:
+        return summary.metric("iteration_duration")
     successful = summary.metric("http_req_duration", "expected_response:true")
     return successful if errors and successful else summary.metric("http_req_duration")
 
 
 def _read_mean(trend: _K6Metric | None) -> float | None:
-    return trend.number("avg") if trend and "avg" in trend.values else None
+    return trend.number("avg") if trend and "avg" in trend.omit_negative_times().values else None
 
 
-def _read_percentiles(trend: _K6Metric) -> dict[str, float]:
-    percents = {name: _parse_percent(name) for name in trend.values}
+def _read_percentiles(trend: _K6Metric | None) -> dict[str, float]:
+    if trend is None:
+        return {}
+    percents = {name: _parse_percent(name) for name in trend.omit_negative_times().values}
     return {f"{percent:g}": trend.number(name) for name, percent in percents.items() if percent is not None}
 
 
@@ -150,6 +166,21 @@ class _K6Metric:
     file: Path
     path: str
     values: dict[str, Any]
+
+    def is_negative(self, name: str) -> bool:
+        """Return whether a statistic is a number below zero."""
+        value = self.values.get(name)
+        return isinstance(value, int | float) and -math.inf < value < 0
+
+    def has_negative_minimum(self) -> bool:
+        """Return whether `min` or `p(0)` is below zero."""
+        return any(self.is_negative(name) for name in self.values if _parse_percent(name) == 0)
+
+    def omit_negative_times(self) -> _K6Metric:
+        """Return this trend without the statistics that a step of the clock has made negative."""
+        if not self.has_negative_minimum():
+            return self
+        return replace(self, values={name: value for name, value in self.values.items() if not self.is_negative(name)})
 
     def number(self, name: str) -> float:
         """Return a statistic such as `avg`. Raises BadInput unless it is present, finite and non-negative."""

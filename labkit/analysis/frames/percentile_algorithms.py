@@ -110,7 +110,7 @@ def percentiles_from_summaries(reports: Sequence[GeneratorSummary], percents: Se
         return [listed.get(f"{percent:g}", np.nan) for percent in percents]
     curves = [_extract_percentile_curve(summary) for summary in summaries]
     times = np.unique(np.concatenate([latency for _, latency in curves]))
-    shares = [np.interp(times, latency, share) for share, latency in curves]
+    shares = [np.interp(times, latency, share, left=0) for share, latency in curves]
     pooled = np.average(shares, axis=0, weights=[summary.successes for summary in summaries])
     return [float(value) for value in np.interp(percents, pooled, times)]
 
@@ -123,4 +123,5 @@ def _extract_percentile_curve(summary: GeneratorSummary) -> tuple[npt.NDArray[np
 
 def _has_dense_percentiles(summary: GeneratorSummary) -> bool:
     percents, _ = _extract_percentile_curve(summary)
-    return percents[0] == 0 and percents[-1] == 100 and bool(np.diff(percents).max() <= _MAX_PERCENT_GAP)
+    # p0 is missing if a step of the clock made it negative.
+    return percents[-1] == 100 and bool(np.diff(percents, prepend=0).max() <= _MAX_PERCENT_GAP)

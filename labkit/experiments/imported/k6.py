@@ -60,12 +60,14 @@ def read_k6_log(file: Path, text: TextIO, by: str = "", split: bool = True) -> P
     outside_load = columns.match_rows("group", r"::(setup|teardown)(::|$)")
     columns = columns.drop_rows(outside_load, "requests of setup and teardown, which are not part of the load")
     columns.check_not_empty(f"{_REQUEST} outside setup and teardown")
-    times = columns.parse_times_ns("timestamp"), columns.parse_latencies_ns("metric_value")
+    end_ns = columns.parse_times_ns("timestamp")
+    latency_ns = columns.parse_latencies_ns("metric_value", allow_negative=True)
     causes = "status", "error"
     log = http_log_recordings.build_parsed_log(
         columns,
         by,
-        *times,
+        end_ns,
+        np.maximum(latency_ns, 0),  # omitting these rows would change the counts of requests and errors
         succeeded[~outside_load],
         causes,
         time_is_end=True,
@@ -77,6 +79,11 @@ def read_k6_log(file: Path, text: TextIO, by: str = "", split: bool = True) -> P
     if dropped:
         log = log.with_warning(
             f"k6 dropped {format_quantity(dropped, 'iteration')} in {columns.name}: latency and errors exclude them"
+        )
+    if negative := int((latency_ns < 0).sum()):
+        log = log.with_warning(
+            f"k6 recorded a negative duration for {format_quantity(negative, 'request')} in {columns.name}, "
+            "as after a step of the clock: such a duration counts as 0 ms"
         )
     if failed := int((outside_load & ~succeeded).sum()):
         warning = (

@@ -142,13 +142,16 @@ class LogColumns:
         values = self._convert_column(column, lambda texts: pd.to_numeric(texts.str.replace(",", "."), errors="coerce"))
         return np.asarray(values, np.float64)
 
-    def parse_latencies_ns(self, column: str, *, integers_only: bool = False) -> npt.NDArray[np.int64]:
+    def parse_latencies_ns(
+        self, column: str, *, integers_only: bool = False, allow_negative: bool = False
+    ) -> npt.NDArray[np.int64]:
         """Convert a column of milliseconds to nanoseconds. Raises BadInput.
 
         With `integers_only`, a value such as 1,234 is rejected instead of being read as a fraction.
         """
         ms = self.parse_numbers(column)
-        self._reject_rows(column, ~((ms >= 0) & (ms < 20 * _DAY_MS)), "which is not a number of milliseconds")
+        lowest_ms = -20 * _DAY_MS if allow_negative else 0
+        self._reject_rows(column, ~((ms >= lowest_ms) & (ms < 20 * _DAY_MS)), "which is not a number of milliseconds")
         if integers_only:
             self._reject_rows(
                 column, self.match_rows(column, r"[1-9]\d*[.,]\d{3}$"), "but must be a plain whole number"

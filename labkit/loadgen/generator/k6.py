@@ -226,5 +226,5 @@ def _monitor_k6(process: _K6Process, spec: LoadSpec, summary: Path) -> LoadStats
             sqlstates={SQLSTATE_UNEXPLAINED: reported.errors}, problems={SQLSTATE_UNEXPLAINED: problem}
         )
     return result.with_changes(
-        reported=reported, measured=reported.requests, requests=summaries.read_k6_summary(summary).requests
+        reported=reported, measured=reported.requests, requests=summaries.read_k6_summary(summary, warn=False).requests
     )
