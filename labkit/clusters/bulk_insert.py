@@ -125,9 +125,15 @@ def _find_column(header: Hashable, names: Collection[str]) -> str | None:
 
 
 def _include_index(rows: pd.DataFrame, names: Collection[str]) -> pd.DataFrame:
-    """Add each level of the index that matches one of the table's columns, unless `rows` already has that column."""
+    """Add each level of the index that is named exactly as a column of the table, unless `rows` has that column.
+
+    A similar name only gets a warning, because programs rely on the column's default while their index is ignored.
+    """
     missing = set(names) - {_find_column(header, names) for header in rows.columns}
-    levels = [level for level in rows.index.names if _find_column(level, names) in missing]
+    levels = [level for level in rows.index.names if level in missing]
+    for level in rows.index.names:
+        if level not in levels and _find_column(level, names) in missing:
+            log_notice("the DataFrame's index %r is not inserted; to insert it, pass rows.reset_index()", level)
     return rows.reset_index(levels).set_axis(rows.index) if levels else rows
 
 

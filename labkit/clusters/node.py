@@ -205,7 +205,7 @@ class Node(UserFacing):
         Bytes are decoded as UTF-8, except for bytea. A whole float fits an integer column, and a column without a time
         zone gets the local time. As in an INSERT, a type such as numeric(8, 2) or date keeps only its own precision.
 
-        A name may differ in letter case or surrounding spaces, if it matches only one column. In a date or timestamp
+        A header may differ in letter case or surrounding spaces, if it matches only one column. In a date or timestamp
         column, text such as 05.03.1990 is read day first, unless a value of that column in `rows` can only be month
         first. PostgreSQL's DateStyle decides 05/03/1990, with a warning. A two-digit year means 1970 to 2069.
 

@@ -330,10 +330,19 @@ def test_header_may_differ_in_case_and_spaces_if_it_is_unambiguous(node):
     node.sql('CREATE TABLE headers (born date, имя text, ab int, "AB" int)')
     rows = pd.DataFrame({"Born": ["05.03.1990"], " Имя\xa0": ["Анна"], "AB": [2], "ab": [1]})
     original = rows.copy()
-    for frame in (rows, rows[:0], rows.set_index("Born"), rows.rename_axis("BORN")):
+    for frame in (rows, rows[:0], rows.set_index("ab"), rows.rename_axis("BORN")):
         node.insert("headers", frame)
     pd.testing.assert_frame_equal(rows, original)
     with pytest.raises(BadInput, match=r"'Born', 'born'.*'Ab'"):
         node.insert("headers", rows.assign(born=None, Ab=3))
     with node.connect() as connection:
         assert connection.execute("TABLE headers").fetchall() == [(dt.date(1990, 3, 5), "Анна", 1, 2)] * 3
+
+
+def test_index_with_a_similar_name_is_left_out_with_a_warning(node, caplog):
+    node.sql("CREATE TABLE numbered (id serial, name text)")
+    rows = pd.DataFrame({"ID": [7], "name": ["Ann"]}).set_index("ID")
+    node.insert("numbered", rows)
+    node.insert("numbered", rows.reset_index())
+    assert node.sql("TABLE numbered").id.tolist() == [1, 7]
+    assert caplog.text.count("reset_index()") == 1
