@@ -13,7 +13,7 @@ from fixtures.command_line import invoke
 import labkit
 from labkit._internal import paths
 from labkit.clusters.providers.embedded import creation, state, stored_locations
-from labkit.clusters.system import fallback_folders, processes, server_account, server_account_files
+from labkit.clusters.system import fallback_folders, local_ports, processes, server_account, server_account_files
 from labkit.errors import ClusterError, Declined
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root runs the servers as another user")
@@ -183,3 +183,15 @@ def test_copy_of_a_killed_start_is_replaced_or_purged(home, starts_again):
             assert insert_and_count() == 2
         labkit.down("lab", purge=True)
     assert (list_servers(), list_files(old)) == ({old}, before)
+
+
+def test_new_cluster_at_the_old_path_leaves_the_data_of_a_renamed_folder(home):
+    _, old = create_as_of_0_8()
+    labkit.down("lab")
+    (home / "first").rename(home / "second")
+    labkit.up("lab", 0, base_port=local_ports.find_free_ports(1, 0, [])[0])  # a chosen port avoids the template
+    (paths.clusters_folder() / "lab/cluster.json").write_text("{", encoding="utf-8")
+    labkit.down("lab", purge=True)
+    assert list_servers() == {old}
+    with data_in(home / "second"):
+        assert insert_and_count() == 2

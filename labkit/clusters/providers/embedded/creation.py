@@ -301,7 +301,7 @@ def fsync_in_background(nodes: Sequence[NodeState]) -> Iterator[None]:
     ]
     pool = ThreadPoolExecutor(_FSYNC_THREADS, "labkit-sync")
     try:
-        futures = [pool.submit(_fsync_paths, paths[i : i + 64]) for i in range(0, len(paths), 64)]
+        futures = [pool.submit(fsync_paths, paths[i : i + 64]) for i in range(0, len(paths), 64)]
         yield
         for future in futures:
             future.result()
@@ -309,7 +309,7 @@ def fsync_in_background(nodes: Sequence[NodeState]) -> Iterator[None]:
         pool.shutdown(cancel_futures=True)
 
 
-def _fsync_paths(paths: Sequence[Path]) -> None:
+def fsync_paths(paths: Sequence[Path]) -> None:
     for path in paths:
         try:
             # The servers' user could have put a symlink or a FIFO here, so do not follow links or block on open.

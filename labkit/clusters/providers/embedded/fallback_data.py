@@ -58,7 +58,7 @@ def _list_candidate_links(folder: Path) -> list[Path]:
 
 def record_creating_folder(path: Path) -> None:
     """Store in a cluster's folder the spelling of its path that the servers' folder is named after. Raises OSError."""
-    files.write_atomically(path / state._CREATING_FOLDER_FILE, str(path))
+    files.write_atomically(path / state.CREATING_FOLDER_FILE, str(path))
 
 
 def holds_data(servers: Path) -> bool:
@@ -107,10 +107,10 @@ def copy_stopped_servers(name: str, source: Path, target: Path, *, sync: bool) -
                 remedy=make_text_remedy("stop the cluster in the folder that uses this data, and try again"),
             )
         if sync:
-            creation._fsync_paths([*_stat_files(target), target.parent])
+            creation.fsync_paths([*_stat_files(target), target.parent])
         yield
         (target / _UNFINISHED_FILE).unlink()
-        creation._fsync_paths([target])
+        creation.fsync_paths([target])
     finally:
         delete_unfinished_copy(target)
 

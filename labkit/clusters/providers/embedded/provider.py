@@ -22,7 +22,15 @@ from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node
 from labkit.clusters.providers import config_files, server_exits, settings_change, startup_checks
-from labkit.clusters.providers.embedded import cpu_quota, creation, low_level_backup, manual_start, relocation, state
+from labkit.clusters.providers.embedded import (
+    cpu_quota,
+    creation,
+    fallback_data,
+    low_level_backup,
+    manual_start,
+    relocation,
+    state,
+)
 from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
@@ -176,9 +184,7 @@ class EmbeddedProvider:
         postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(self.extension), account)
         ports = local_ports.find_free_ports(len(spec.node_names), spec.base_port, spec.node_names, cluster=spec.name)
         clusters = paths.clusters_folder()
-        servers = server_account.choose_server_folder(
-            state.get_cluster_folder(clusters, spec.name) / "servers", account
-        )
+        servers, creating_folder = fallback_data.choose_unused_folder(state.get_cluster_folder(clusters, spec.name))
         recorded = ClusterState(
             name=spec.name,
             phase="creating",
@@ -193,6 +199,8 @@ class EmbeddedProvider:
         try:
             needed_bytes = startup_checks.DISK_BYTES_PER_NODE * len(recorded.nodes)
             startup_checks.check_disk_space(servers, needed_bytes, format_quantity(len(recorded.nodes), "server"))
+            if fallback_data.is_named_after(servers, creating_folder):
+                fallback_data.record_creating_folder(creating_folder)
             state.write_cluster_state(clusters, recorded)
             # Remove any earlier cluster of this name that has lost its cluster.json.
             server_account_files.kill_processes_and_delete_folder(servers)
@@ -462,8 +470,11 @@ class EmbeddedProvider:
         """Remove a cluster whose cluster.json is missing or unreadable. Look for its files in the default folder."""
         folder = state.get_cluster_folder(paths.clusters_folder(), name)
         if folder.exists():
-            servers = server_account.choose_server_folder(folder / "servers", server_account.choose_server_account())
-            server_account_files.kill_processes_and_delete_folder(servers)
+            creator = state.read_creating_folder(folder) or folder
+            if creator.resolve() == folder.resolve():  # otherwise the data below /var/tmp may be another folder's
+                account = server_account.choose_server_account()
+                servers = server_account.choose_server_folder(creator / "servers", account)
+                server_account_files.kill_processes_and_delete_folder(servers)
             server_account_files.kill_processes_and_delete_folder(folder)
 
 

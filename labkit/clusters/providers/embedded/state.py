@@ -20,7 +20,7 @@ SCHEMA_VERSION = 1
 SHARED_DIRECTORIES = "_directories"
 """The parent of the folders from `Cluster.directory`, beside the node folders. No node's name begins like this."""
 _SERVERS = "servers"
-_CREATING_FOLDER_FILE = "created_in"
+CREATING_FOLDER_FILE = "created_in"
 """A file with the path of the cluster's folder at its creation. It exists if the servers' files are below /var/tmp."""
 
 
@@ -152,7 +152,7 @@ def _is_same_folder(first: Path, second: Path) -> bool:
 
 def read_creating_folder(folder: Path) -> Path | None:
     """Return where a cluster's folder was when it put the servers' files below /var/tmp; None if that is unknown."""
-    file = folder / _CREATING_FOLDER_FILE
+    file = folder / CREATING_FOLDER_FILE
     return Path(file.read_text(encoding="utf-8")) if file.exists() else None
 
 
@@ -177,7 +177,7 @@ def write_cluster_state(clusters: Path, state: ClusterState) -> None:
     assert content["previous_servers"] is None, "a moved cluster must be relocated first"
     del content["previous_servers"]
     if fallback_folders.is_fallback_folder(state.servers) and not read_creating_folder(folder):
-        files.write_atomically(folder / _CREATING_FOLDER_FILE, str(folder))
+        files.write_atomically(folder / CREATING_FOLDER_FILE, str(folder))
     for node in content["nodes"]:
         if not node["added"]:
             del node["added"]  # earlier releases reject an unknown key
