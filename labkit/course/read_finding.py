@@ -15,7 +15,7 @@ from labkit._internal.number_formatting import (
 )
 from labkit.analysis.charts import Bar, BarChart, Chart
 from labkit.analysis.charts.markup import TONES, SideBySideCharts, Tone
-from labkit.analysis.frames import compared_loads, disturbed_blocks
+from labkit.analysis.frames import compared_loads, disturbed_blocks, metric_series
 from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.saturation_rules import Saturation
@@ -76,7 +76,7 @@ def _describe_load_and_memory(before: ComparedLoad, after: ComparedLoad) -> str:
     for metric, name, unit, divisor in (("node_load", "load", "tasks", 1), ("memory_bytes", "memory", "MiB", MIB)):
         first, second = (load.read_figure(primary, metric) / divisor for load in (before, after))
         # Without /proc, as on macOS, memory is estimated from resident set sizes, which exaggerate its change.
-        is_estimate = metric == "memory_bytes" and before.run.record.disk_write_source == "pg_stat_io"
+        is_estimate = metric == "memory_bytes" and metric_series.has_estimated_memory(before.run)
         if math.isfinite(first + second) and not is_estimate and not before.is_shared_with_other_arms(primary, metric):
             clauses.append(f"its {name} went from {format_usage(first)} to {format_usage(second)} {unit}")
     return f"That was with {before.workload}, where {join_with_and(clauses)}." if clauses else ""
