@@ -171,7 +171,7 @@ clean: $(if $(REBUILD),$(VENV)/.installed)
 	  echo "Nothing was deleted: VENV=$(VENV) is not a folder that holds only a virtual environment."; exit 2; fi
 	@$(if $(RELOCATE),$(BIN)/python -I -S -B $(RELOCATION_SCRIPT) --check $(VENV))
 	@if [ -x $(BIN)/labkit ]; then PYTHONPATH=. $(BIN)/python -B $(BIN)/labkit down --all --purge; fi
-	@if [ -f $(VISIBLE_VENV)/pyvenv.cfg ] && { [ $(VENV) = .venv ] || [ $(VENV) -ef .venv ]; }; then rm -rf $(VISIBLE_VENV); fi
+	@if [ -f $(VISIBLE_VENV)/.installed ] && { [ $(VENV) = .venv ] || [ $(VENV) -ef .venv ]; }; then rm -rf $(VISIBLE_VENV); fi
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
 
 # A rebuild keeps the kind of installation.

@@ -89,7 +89,7 @@ def _skips_editable_path(environment: Path, clone: Path) -> bool:
 
 def _move_behind_link(environment: Path, destination: Path) -> None:
     """Rename the environment, and leave a relative link, which keeps its stored paths valid and follows the clone."""
-    if (destination / "pyvenv.cfg").exists() and not destination.is_symlink():
+    if (destination / ".installed").exists() and not destination.is_symlink():  # the Makefile's stamp
         shutil.rmtree(destination)  # left by `rm -rf .venv`, or by a copy that followed the link
     if os.path.lexists(destination):
         sys.exit(f"labkit needs the name {destination} for its virtual environment. Rename it, and run make again.")

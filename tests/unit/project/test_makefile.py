@@ -219,10 +219,10 @@ def test_macos_moves_the_environment_in_advance_and_clears_only_the_hidden_flag(
 
 
 def test_users_folder_with_the_environments_name_is_kept(in_icloud):
-    write_program(in_icloud / "venv-labkit/notes", "")
+    write_program(in_icloud / "venv-labkit/pyvenv.cfg", "")
     assert "venv-labkit" in run(in_icloud, "make install", succeeds=False)
     run(in_icloud, "make clean")
-    assert (in_icloud / "venv-labkit/notes").exists()
+    assert (in_icloud / "venv-labkit/pyvenv.cfg").exists()
 
 
 def test_clean_writes_no_file_even_in_a_copy_in_icloud(in_icloud):
