@@ -185,11 +185,16 @@ def test_copy_of_a_killed_start_is_replaced_or_purged(home, starts_again):
     assert (list_servers(), list_files(old)) == ({old}, before)
 
 
-def test_new_cluster_at_the_old_path_leaves_the_data_of_a_renamed_folder(home):
+def test_new_cluster_at_the_old_path_leaves_the_data_of_a_renamed_folder(home, prepared):
     _, old = create_as_of_0_8()
     labkit.down("lab")
     (home / "first").rename(home / "second")
-    labkit.up("lab", 0, base_port=local_ports.find_free_ports(1, 0, [])[0])  # a chosen port avoids the template
+    (paths.clusters_folder() / "lab").mkdir(parents=True)  # as a start that failed early leaves it
+    labkit.down("lab", purge=True)
+    prepared.create_clone(paths.clusters_folder(), "lab", 0)
+    labkit.down("lab", purge=True)
+    with local_ports.hold_chosen_ports():
+        labkit.up("lab", 0, base_port=local_ports.find_free_ports(1, 0, [])[0])  # a chosen port avoids the template
     (paths.clusters_folder() / "lab/cluster.json").write_text("{", encoding="utf-8")
     labkit.down("lab", purge=True)
     assert list_servers() == {old}

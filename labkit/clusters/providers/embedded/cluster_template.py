@@ -10,11 +10,11 @@ from pathlib import Path
 
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.embedded import state
+from labkit.clusters.providers.embedded import fallback_data, state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.providers.interface import ClusterSpec
-from labkit.clusters.system import local_ports, server_account
+from labkit.clusters.system import local_ports
 
 
 class ClusterTemplate:
@@ -40,9 +40,9 @@ class ClusterTemplate:
         node_count = 1 + (self.replicas if replicas is None else replicas)
         kept, left_out = self._recorded.nodes[:node_count], self._recorded.nodes[node_count:]
         cluster_folder = state.get_cluster_folder(clusters, name)
-        servers = server_account.choose_server_folder(
-            cluster_folder / "servers", server_account.choose_server_account()
-        )
+        servers, creating_folder = fallback_data.choose_unused_folder(cluster_folder)
+        if fallback_data.is_named_after(servers, creating_folder):
+            fallback_data.record_creating_folder(creating_folder)
         servers.mkdir(parents=True)
         servers.chmod(0o711)
         # cp keeps owners and modes, and is quicker than Python.

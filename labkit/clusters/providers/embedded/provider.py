@@ -471,7 +471,8 @@ class EmbeddedProvider:
         folder = state.get_cluster_folder(paths.clusters_folder(), name)
         if folder.exists():
             creator = state.read_creating_folder(folder) or folder
-            if creator.resolve() == folder.resolve():  # otherwise the data below /var/tmp may be another folder's
+            # For a moved or empty folder, the data below /var/tmp may be another folder's.
+            if creator.resolve() == folder.resolve() and any(folder.iterdir()):
                 account = server_account.choose_server_account()
                 servers = server_account.choose_server_folder(creator / "servers", account)
                 server_account_files.kill_processes_and_delete_folder(servers)
