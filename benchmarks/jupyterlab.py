@@ -102,7 +102,7 @@ class JupyterLab:
         self.browser.evaluate(f"document.activeElement.blur(), {_PANEL}.content.activeCellIndex = {number}")
         model = f"{_PANEL}.content.widgets[{number}].model"
         before = self.browser.evaluate(f"{model}.executionCount")
-        self.browser.click(_RUN_BUTTON)
+        self._click_element(f"document.querySelector({json.dumps(_RUN_BUTTON)})", "the Run button")
         has_started = f"{model}.executionState === 'running' || {model}.executionCount !== {json.dumps(before)}"
         self.until(has_started, f"cell {number} to start")
 
