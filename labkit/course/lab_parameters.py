@@ -235,8 +235,8 @@ class OwnStackLab(LabParameters):
         *("login_url", "token_header", "basic_auth", "openapi_path"),
     )
     report_labels: ClassVar = {
-        "vus": "virtual users of each read load",
-        "duration_s": "measured seconds per read load",
+        "vus": "virtual users of each main read load",
+        "duration_s": "measured seconds per main read load",
         "repeats": "pairs of loads (before, after) per query",
         "writers": "writers (virtual users)",
         "write_s": "seconds of writing before any failure",

@@ -95,7 +95,8 @@ def _describe_disk_reads(pairs: list[tuple[ComparedLoad, ComparedLoad]]) -> str:
         return f"The primary's disk reads went {join_with_and(clauses)}."
     if len(measured) < len(rates):
         return ""
-    return f"The primary read less than {NOTABLE_DISK_MIB_PER_S:g} MiB/s from disk: the data that it needed was cached."
+    rate = f"less than {NOTABLE_DISK_MIB_PER_S:g} MiB/s"
+    return f"On average, the primary read {rate} from disk: the data that it needed was cached."
 
 
 def _read_disk_mib_per_s(load: ComparedLoad) -> float:

@@ -13,4 +13,4 @@ FROM generate_series(1, :users) AS n,
     string_to_array('Андреев Белов Волков Громов Данилов Ершов Жуков Зайцев Ильин Козлов Лебедев Морозов Новиков Орлов Попов Соколов', ' ') AS second_names;
 
 CREATE INDEX users_names ON users (first_name, second_name);
-ANALYZE users;
+VACUUM ANALYZE users; -- otherwise autovacuum does this during the first load

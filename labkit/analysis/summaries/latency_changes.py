@@ -126,5 +126,6 @@ def _describe_uneven_queues(run: Run, blocks: Sequence[MeasuredBlock]) -> str:
     if longest_ms - shortest_ms < _UNEVEN_GAP * mean_ms:
         return ""
     option = 'policy="least-in-flight"' if run.experiment == LOAD_TEST else "-p policy=least-in-flight"
-    waits = f"waits of {format_duration(shortest_ms)} and {format_duration(longest_ms)}"
+    shortest, longest = format_duration(shortest_ms), format_duration(longest_ms)
+    waits = f"mean waits of {shortest} in whichever was shortest, and {longest} in the longest"
     return f"With {policy} routing, the nodes' queues were uneven ({waits}); try `{option}`."

@@ -101,7 +101,7 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
         limit = {"Limit": limits.summarize()}
         lines = limit | lines if limits.has_failure_cause or limits.is_labkit_a_limit else lines | limit
         if with_quota:
-            lines["Quota"] = describe_quota_comparison(with_quota)
+            lines["Quota"] = f"{describe_quota_comparison(with_quota)} This is one pair of short loads."
         else:
             lines["Quota"] = self._explain_missing_quota(reads.pairs[0]["before"])
         lines["Lost rows"] = self._summarize_losses()

@@ -124,3 +124,5 @@ def test_estimate_of_memory_stays_out_of_the_finding(make_run):
     assert "memory" in " ".join(read_finding.describe_comparisons({"reads": run}))
     run.update(disk_write_source="pg_stat_io")
     assert "memory" not in " ".join(read_finding.describe_comparisons({"reads": labkit.open_run(run.path)}))
+    run.update(memory_is_estimated=False)  # a Linux kernel without /proc/PID/io
+    assert "memory" in " ".join(read_finding.describe_comparisons({"reads": labkit.open_run(run.path)}))
