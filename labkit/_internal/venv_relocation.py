@@ -84,7 +84,8 @@ def _skips_editable_path(environment: Path, clone: Path) -> bool:
     if not _find_in_packages(environment, "*labkit.pth"):
         return False
     program = "import os, sys; sys.exit(sys.argv[1] not in map(os.path.realpath, sys.path))"
-    return subprocess.call([environment / "bin" / "python", "-I", "-B", "-c", program, clone]) != 0
+    python = environment / "bin" / "python"
+    return subprocess.call([python, "-I", "-B", "-c", program, clone], stdin=subprocess.DEVNULL) != 0
 
 
 def _move_behind_link(environment: Path, destination: Path) -> None:
