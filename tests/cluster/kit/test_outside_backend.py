@@ -97,7 +97,8 @@ def run_container(port, *, on_host_network=False):
         subprocess.run(["docker", "rm", "-f", name], check=False, capture_output=True)
 
 
-def load(stack, port, duration_s=4):
+def load(stack, port, duration_s=12):
+    """Load the backend. Naming it as the limit needs several samples of CPU and load, and a busy Docker sends few."""
     return labkit.load_test(stack, labkit.http(f"http://localhost:{port}").get("/"), vus=6, duration_s=duration_s)
 
 
@@ -116,7 +117,8 @@ def check_measured(run, name, role, monkeypatch):
     # On a busy machine, the thread is always runnable, but gets less than a core.
     monkeypatch.setattr(saturation_rules, "_ONE_CORE_PERCENT", (75 * cores, 110))
     limit = labkit.frames.saturation(run).iloc[0]
-    assert (limit["kind"], limit["node"]) == ("one core", name), limit["text"]
+    samples = run.resources().query("node == @name").to_string()
+    assert (limit["kind"], limit["node"]) == ("one core", name), f"{limit['text']}\n{samples}"
 
 
 @pytest.mark.needs("docker")
