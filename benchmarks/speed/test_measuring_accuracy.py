@@ -97,10 +97,10 @@ def test_latency_percentiles_match_the_pgbench_log_within_5_percent(
     """Both clients run a statement of known duration on 8 connections.
 
     The statement sleeps for 4 to 12 ms, so that the tail comes from the server and not from machine noise. pg_sleep
-    rounds up to whole milliseconds. With a minimum of 4.4 ms rather than 4, no percentile falls on the boundary between
-    two milliseconds, where chance would decide its value.
+    rounds up to whole milliseconds. With a minimum of 4.5 ms, each percentile is at least 3.5 standard errors from the
+    boundary between two milliseconds, where chance would decide its value.
     """
-    statement = "SELECT pg_sleep(0.0044 + 0.008 * random() ^ 3) WHERE {}::text IS NOT NULL"
+    statement = "SELECT pg_sleep(0.0045 + 0.008 * random() ^ 3) WHERE {}::text IS NOT NULL"
     script = tmp_path / "sleep.sql"
     script.write_text("\\set number random(0, 4999)\n" + statement.format(":number") + ";\n", encoding="utf-8")
     known = psycopg.conninfo.conninfo_to_dict(cluster.primary().conninfo("app"))
@@ -119,7 +119,7 @@ def test_latency_percentiles_match_the_pgbench_log_within_5_percent(
 class Sleeps(GetUserByNumberWorkload):
     """The same statement, for our generator."""
 
-    statement = "SELECT pg_sleep(0.0044 + 0.008 * random() ^ 3) WHERE $1::text IS NOT NULL"  # type: ignore[assignment]
+    statement = "SELECT pg_sleep(0.0045 + 0.008 * random() ^ 3) WHERE $1::text IS NOT NULL"  # type: ignore[assignment]
 
     def make_result_checker(self):  # type: ignore[no-untyped-def]
         return lambda result, _: result.ntuples == 1
