@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from labkit._internal.number_formatting import format_quantity
-from labkit._internal.remedies import make_text_remedy
-from labkit._internal.sync_replication_setting import ASYNC
+from collections.abc import Sequence
+
+from labkit._internal.number_formatting import format_quantity, join_with_and
+from labkit._internal.remedies import Remedy, make_text_remedy
+from labkit._internal.sync_replication_setting import ASYNC, list_standby_names
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import becomes_true_within
-from labkit.errors import Declined
+from labkit.errors import BadInput, ClusterError, Declined
 
 GRACE_PERIOD_S = 2.0
 """How long to wait for a replica to connect or catch up before looking for a cause. A healthy one needs less time."""
@@ -32,15 +34,44 @@ def check_enough_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S
         if becomes_true_within(lambda: not needed or count_standbys() >= needed, deadline_s):
             return
         (names,) = sql.read_settings(connection, ["synchronous_standby_names"]).values()
-        raise Declined(
+        connected = sorted({row["application_name"] for row in sql.read_pg_stat_replication(connection)})
+        reason = (
             f"commits hang: each commit waits for {format_quantity(needed, 'replica')} "
             f"(synchronous_standby_names = '{names}'), "
-            f"and the primary has {count_standbys() or 'none'} of them",
-            remedy=[
-                make_text_remedy("start, resume or reconnect the replicas that do not stream"),
-                make_text_remedy("change synchronous_standby_names"),
-            ],
+            f"and the primary has {count_standbys() or 'none'} of them; {_describe_connected_replicas(connected)}"
         )
+        raise Declined(reason, remedy=_suggest_remedies(names, connected))
+
+
+def diagnose_waiting_commits(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> Declined | None:
+    """Return the error of `check_enough_sync_replicas`; None if commits would not hang, or if that is unknown."""
+    try:
+        check_enough_sync_replicas(primary, deadline_s)
+    except Declined as error:
+        return error
+    except (BadInput, ClusterError):
+        return None
+    return None
+
+
+def _quote_names(names: Sequence[str]) -> list[str]:
+    return ['"{}"'.format(name.replace('"', '""')) for name in names]
+
+
+def _describe_connected_replicas(connected: Sequence[str]) -> str:
+    if not connected:
+        return "no replica is connected"
+    return f"the connected replicas have the application_name {join_with_and(_quote_names(connected))}"
+
+
+def _suggest_remedies(standby_names: str, connected: Sequence[str]) -> list[Remedy]:
+    """Return the fixes for hanging commits. The setting comes first if it omits a connected replica."""
+    reconnect = make_text_remedy("start, resume or reconnect the replicas that do not stream")
+    listed = {name.lower() for name in list_standby_names(standby_names)}  # PostgreSQL ignores their case
+    if "*" in listed or listed.issuperset(map(str.lower, connected)):
+        return [reconnect, make_text_remedy("change synchronous_standby_names")]
+    names = ", ".join(_quote_names(connected))
+    return [make_text_remedy(f"list {names} in synchronous_standby_names and reload the configuration"), reconnect]
 
 
 def read_apply_delay_s(connection: sql.Connection) -> float:

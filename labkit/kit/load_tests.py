@@ -42,6 +42,7 @@ from labkit.kit.option_types import BackgroundLoadKeywords, Integer, LoadTestKey
 from labkit.kit.parameters.offered_load import build_arrival_process
 from labkit.kit.sample_argument import SampleArgument
 from labkit.kit.seeding import precompute_user_keys
+from labkit.kit.waiting_commits import explain_failed_writes, warn_about_waiting_commits
 from labkit.loadgen.dataset import DatasetSpec
 from labkit.loadgen.generator import generator_pool, write_load
 from labkit.loadgen.generator.background_job import BackgroundJob
@@ -102,8 +103,8 @@ def load_test(
             arm. `seed=run.parameters["seed"]` repeats the random values of a run.
 
     A request that fails is recorded, not raised. Raises BadInput listing all invalid arguments before anything
-    starts, and LoadError if the load cannot connect. On attached servers, a load that writes raises ClusterError if
-    its commits would wait for a disconnected synchronous replica.
+    starts, and LoadError if the load cannot connect. If commits would wait for a missing synchronous replica, a script
+    that writes raises ClusterError, as does "insert" on attached servers. Other write loads print a warning.
     """
     arguments = {"vus": vus, "rate": rate, "duration_s": duration_s, "connections": connections, **options}
     arguments |= {"sample": sample, "live": live}
@@ -137,8 +138,11 @@ def _open_run_and_load(request: ValidatedLoadTest, bar: Progress, *, live: bool)
         with connection_reuse.reuse_connections(), run_labels.label_new_runs(request.label, request.note):
             run = stack.enter_context(run_on_existing_cluster(p, cluster))
         stack.callback(_save_logs_after_operation_or_error, run, request, read_log_position(cluster))
+        if is_insert or (request.api_workload and request.api_workload.writes):
+            warn_about_waiting_commits(run, request)
         if request.api_workload and request.api_workload.logs_keys:
-            prepare_key_logging(run, cluster, request.api_workload)
+            with explain_failed_writes(cluster):
+                prepare_key_logging(run, cluster, request.api_workload)
         own_workload: Workload | None = request.api_workload
         serving = request.serving
         if own_workload is None:
@@ -285,7 +289,9 @@ class BackgroundLoad(BackgroundRun):
                 self._check_is_running()
                 return False
 
-            wait_until(has_enough, deadline_s, f"the acknowledgement of {format_quantity(int(count), 'new write')}")
+            awaited = f"the acknowledgement of {format_quantity(int(count), 'new write')}"
+            with explain_failed_writes(self._request.cluster):
+                wait_until(has_enough, deadline_s, awaited)
 
     def _check_is_running(self) -> None:
         if self._job.future.done():

@@ -20,7 +20,7 @@ from labkit.clusters.providers.compose.replication import get_control
 from labkit.course import kill_finding
 from labkit.course.own_stack import failover_evidence
 from labkit.course.own_stack.failed_requests import FIX_REQUESTS
-from labkit.course.own_stack.lab_project import MODES, get_primary_name
+from labkit.course.own_stack.lab_project import MODES, check_commits_complete, get_primary_name
 from labkit.course.own_stack.planned_kill import PlannedKill, show_result
 from labkit.course.own_stack.read_loads import ReadLoads
 from labkit.course.provenance.opened_runs import mark_runs_shown
@@ -110,7 +110,9 @@ class LossExperiments(ReadLoads):
         """Prepare the backend for writes, and yield the primary. Then restore the replication settings."""
         self._move_reads_back()
         old = stack.primary()
-        if mode != "keep":
+        if mode == "keep":
+            check_commits_complete(old)
+        else:
             saved_settings.save_replication_settings(stack)
         try:
             yield old

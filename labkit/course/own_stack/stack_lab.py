@@ -12,12 +12,14 @@ from typing import Any
 from labkit._internal.number_formatting import (
     join_with_and,
 )
+from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import build_html_output, display_outputs
 from labkit.analysis.summaries.html import render_inline_code
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.compose.cluster import ComposeCluster
+from labkit.clusters.stall_diagnosis import diagnose_waiting_commits
 from labkit.course import lab_report
 from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.loss_experiments import check_streaming
@@ -59,12 +61,14 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
         return self._find_api(stack, parameters)
 
     def check_replicas(self, stack: ComposeCluster) -> None:
-        """Raise ClusterError unless there are streaming replicas. Warn of a problem that affects only the failover."""
+        """Raise ClusterError unless there are streaming replicas. Warn of a problem with the failover or commits."""
         if len(stack.nodes) == 1:
             remedy = _LIST_REPLICAS if isinstance(self.name, list | tuple) else _ADD_REPLICAS
             raise Declined("the stack has no replica yet, and the next steps need one", remedy=remedy)
         check_streaming(stack)
         self._warn_about_failover(stack)
+        if cause := diagnose_waiting_commits(stack.primary()):
+            print_notice(f"Warning: {cause}")
 
     def show_limits(self, reads: ReadComparison | None = None) -> None:
         """Display each load's limit and the bars of CPU use: for the first pair, or by default before the move."""

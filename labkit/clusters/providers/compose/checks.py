@@ -12,6 +12,7 @@ from typing import Any
 
 from psycopg.conninfo import conninfo_to_dict
 
+from labkit._internal.error_text import format_remedies
 from labkit._internal.progress import log_notice
 from labkit.clusters import disconnection, node_log, replay_blockers, replication_password, server_log, sql
 from labkit.clusters.node import Node, query_role_or_none
@@ -23,6 +24,7 @@ from labkit.clusters.providers.compose.project import LISTED_PROJECT, find_mount
 from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.compose.replication import get_control
 from labkit.clusters.providers.docker.engine import SERVICE_LABEL, Container, execute_in_container
+from labkit.clusters.stall_diagnosis import diagnose_waiting_commits
 from labkit.errors import ClusterError, Declined
 
 UNDO_CALL = "`undo_failover(discard_writes=True)`"
@@ -93,7 +95,11 @@ def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list
         remedy = "add one, and call `labkit.compose()` again"
         problems.append(Problem(nodes[0].name, "it has no replica", remedy, stops_failover=True))
     primaries = [node for node in nodes if roles[node] == "primary"]
-    return [*map(_describe_second_primary, primaries if len(primaries) > 1 else ()), *problems]
+    if len(primaries) > 1:
+        return [*map(_describe_second_primary, primaries), *problems]
+    if primaries and (cause := diagnose_waiting_commits(primaries[0])):
+        problems.append(Problem(primaries[0].name, cause.reason, format_remedies(cause.remedies)))
+    return problems
 
 
 def _find_low_file_limit(name: str, container: Container) -> Problem | None:
