@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import SimpleNamespace
@@ -67,15 +66,7 @@ def _render_document(chapters: Sequence[Chapter], output: Path) -> tuple[bytes, 
     if output.suffix.lower() == ".md":
         return text.encode(), {output.parent / path: content for path, content in pictures.items()}
     page = render_page(text, pictures, chapters[0].file.stem).encode()
-    return _print_page(page, output) if stamp.is_pdf(output) else page, {}
-
-
-def _print_page(page: bytes, output: Path) -> bytes:
-    # Not in /tmp, which Ubuntu's Chromium, a snap, cannot read.
-    with tempfile.TemporaryDirectory(prefix="labkit-", dir=validation.find_existing_parent(output)) as folder:
-        file = Path(folder, "hand-in.html").absolute()
-        file.write_bytes(page)
-        return pdf.print_to_pdf(file).read_bytes()
+    return pdf.convert_to_pdf(page) if stamp.is_pdf(output) else page, {}
 
 
 def _write_files(files: Mapping[Path, bytes]) -> None:

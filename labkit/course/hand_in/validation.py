@@ -44,14 +44,14 @@ def describe_edited_file(file: Path) -> str:
     )
 
 
-def find_existing_parent(file: Path) -> Path:
+def _find_existing_parent(file: Path) -> Path:
     return next(parent for parent in file.parents if parent.exists())
 
 
 def _find_output_problems(output: Path) -> Iterator[str]:
     if output.suffix.lower() not in (".md", ".html", ".pdf"):
         yield f"{output}: the output's name must end in .md, .html or .pdf, as in report/README.md"
-    elif not (parent := find_existing_parent(output)).is_dir():
+    elif not (parent := _find_existing_parent(output)).is_dir():
         yield f"{parent} is not a folder; choose another output with -o"
     elif not read_existing_output(output).is_replaceable:
         yield describe_edited_file(output)
