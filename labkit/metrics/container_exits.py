@@ -1,4 +1,4 @@
-"""Recording of the containers that exit during a run."""
+"""Recording of the containers that exit or run out of memory during a run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from labkit.clusters.operation_events import FailedOperation, collect_failed_operations
 from labkit.clusters.providers.docker.container import ContainerControl
 from labkit.clusters.providers.docker.container_events import ContainerEvent, ContainerEventWatcher
-from labkit.results.schema.run_record import ContainerExit
+from labkit.results.schema.run_record import ContainerExit, OutOfMemoryKill
 from labkit.results.store import Run
 
 _MAX_OOM_DELAY_NS = 2_000_000_000  # An earlier OOM kill hit a child process, which the container survived.
@@ -17,9 +17,9 @@ _MAX_EXIT_DELAY_NS = 2_000_000_000  # An interrupted operation does not wait for
 
 @contextlib.contextmanager
 def record_container_exits(run: Run, controls: Mapping[str, object]) -> Iterator[None]:
-    """Store the exits of the named containers during the with-block in the run.
+    """Store the exits and OOM kills of the named containers during the with-block in the run.
 
-    Omit those that a failed operation caused: a run has no event for such an operation, so they would look unplanned.
+    Omit exits that a failed operation caused: a run has no event for such an operation, so they would look unplanned.
     """
     containers = {name: control for name, control in controls.items() if isinstance(control, ContainerControl)}
     watcher = ContainerEventWatcher(containers)
@@ -27,11 +27,22 @@ def record_container_exits(run: Run, controls: Mapping[str, object]) -> Iterator
         try:
             yield
         finally:
-            exits = sorted(_find_exits(watcher.stop(), run.epoch_ns), key=lambda each: each.at_ns)
+            events = watcher.stop()
+            exits = sorted(_find_exits(events, run.epoch_ns), key=lambda each: each.at_ns)
             for failure in failures:
                 exits = [each for each in exits if not _has_caused(failure, each, containers[each.name], run.epoch_ns)]
             if exits:
                 run.update(container_exits=[*run.record.container_exits, *exits])
+            if kills := list(_find_survived_kills(events, run.epoch_ns)):
+                run.update(out_of_memory_kills=[*run.record.out_of_memory_kills, *kills])
+
+
+def _find_survived_kills(events: Sequence[ContainerEvent], epoch_ns: int) -> Iterator[OutOfMemoryKill]:
+    """Yield the OOM kills that belong to no exit of their container."""
+    exits = [event for event in events if event.action == "die"]
+    for kill in (event for event in events if event.action == "oom"):
+        if not any(died.name == kill.name and abs(died.at_ns - kill.at_ns) < _MAX_OOM_DELAY_NS for died in exits):
+            yield OutOfMemoryKill(name=kill.name, at_ns=kill.at_ns - epoch_ns)
 
 
 def _has_caused(operation: FailedOperation, exited: ContainerExit, container: ContainerControl, epoch_ns: int) -> bool:

@@ -1,4 +1,4 @@
-"""The observed facts that precede an inferred limit: a container's exit, a server's error, and exhausted ports."""
+"""The observed facts that precede an inferred limit: exits, killed processes, server errors and exhausted ports."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from labkit._internal.number_formatting import format_quantity, join_with_and
+from labkit._internal.number_formatting import MIB, format_quantity, join_with_and
 from labkit.analysis.frames import request_stats, run_time_axis
 from labkit.analysis.frames.operation_effects import RECONNECT_NS, OperationEffect, list_operation_effects
 from labkit.analysis.frames.per_run_cache import cache_per_run
@@ -31,6 +31,8 @@ _MANY_ERRORS = 1000  # A truncated log has only a few thousand entries, however 
 _VALUE = re.compile(r"""(?<=: )".*|(?<=value )"[^"]*"|(?<!\w)'[^']*'|\b\w{8}(?:-\w{4}){3}-\w{12}\b|\b\d+\b""")
 _POSITION = re.compile(r" at character \d+$")
 _NO_CONNECTION_SLOT = re.compile("too many clients|connection slots are reserved")
+# Logged at the level LOG: `client backend (PID 71) was terminated by signal 9: Killed`.
+_KILLED_PROCESS = re.compile(r"\(PID \d+\) was terminated by signal 9\b")
 _CANCELLATION = re.compile("due to user request|connection to client lost|canceling autovacuum task")
 """Errors that fail no request. The first two follow when a client has given up."""
 # A node's errors while its upstream is down, such as `could not receive data from WAL stream`.
@@ -51,18 +53,25 @@ class _LoggedError(NamedTuple):
     message: str
 
 
+class _UnexpectedEntries(NamedTuple):
+    errors: list[_LoggedError]
+    kills: list[_LoggedError]
+    incomplete_nodes: set[str]  # the nodes whose log is incomplete
+
+
 def list_run_facts(run: Run) -> list[ObservedFact]:
     """List the facts of all loads of a run."""
     return list_facts(run, [block for block in _list_load_blocks(run) if not block.replaced])
 
 
 def list_facts(run: Run, blocks: Sequence[LoadBlock]) -> list[ObservedFact]:
-    """List the facts of some blocks. This reads no file if no request failed and no container exited."""
+    """List the facts of some blocks. This reads no file if no request failed and no process ended."""
     failed = _select_failed_blocks(run, blocks)
     ports = list(_describe_exhausted_ports(blocks, failed))
     if any(isinstance(block, RouteBlock) and block.trouble for block in run.blocks):
         return ports  # The experiment `routing` injects faults without recording them as operations.
-    return [*_describe_exits(run, blocks, failed), *ports, *_describe_server_error(run, failed)]
+    kills = [*_describe_out_of_memory_kills(run, blocks, failed), *_describe_logged_kills(run, failed)]
+    return [*_describe_exits(run, blocks, failed), *kills, *ports, *_describe_server_error(run, failed)]
 
 
 def _list_load_blocks(run: Run) -> list[LoadBlock]:
@@ -113,9 +122,27 @@ def _describe_exits(run: Run, blocks: Sequence[LoadBlock], failed: Sequence[Load
         phrase = f"The container {name} {cause}{count} {_describe_time(run, alike[0].at_ns)}"
         if alike[0].restarted:
             phrase += ", and was restarted"
-        may_serve = request_stats.is_api_load(run) or any(name in block.nodes for block in failed)
-        explains_failures = may_serve and _has_mostly_hard_failures(failed) and not all(map(_has_finished, alike))
+        explains_failures = _can_explain_failures(run, name, failed) and not all(map(_has_finished, alike))
         yield ObservedFact(phrase, CONTAINER_EXIT_TAG, explains_failures)
+
+
+def _describe_out_of_memory_kills(
+    run: Run, blocks: Sequence[LoadBlock], failed: Sequence[LoadBlock]
+) -> Iterator[ObservedFact]:
+    """Describe each container's first kill. Give no count, because Docker's events do not map to processes."""
+    is_in_load = _make_time_filter(run, blocks)
+    kills = [kill for kill in run.record.out_of_memory_kills if is_in_load(kill.at_ns)]
+    for name, (first, *_) in group_by(kills, lambda kill: kill.name).items():
+        phrase = f"The kernel killed a process of {name} for lack of memory {_describe_time(run, first.at_ns)}"
+        if (limits := run.record.container_limits.get(name)) and limits.memory_bytes:
+            phrase += f"; the container's limit is {limits.memory_bytes / MIB:,.0f} MiB"
+        yield ObservedFact(phrase, CONTAINER_EXIT_TAG, _can_explain_failures(run, name, failed))
+
+
+def _can_explain_failures(run: Run, name: str, failed: Sequence[LoadBlock]) -> bool:
+    """Return whether a crash in the named node or container can account for the failed requests."""
+    may_serve = request_stats.is_api_load(run) or any(name in block.nodes for block in failed)
+    return may_serve and _has_mostly_hard_failures(failed)
 
 
 def _has_finished(exited: ContainerExit) -> bool:
@@ -168,10 +195,24 @@ def _describe_exhausted_ports(blocks: Sequence[LoadBlock], failed: Sequence[Load
 # --- the servers' log ---------------------------------------------------------------------------------------------
 
 
+def _describe_logged_kills(run: Run, failed: Sequence[LoadBlock]) -> Iterator[ObservedFact]:
+    """Describe the first SIGKILL in the log of each node for which Docker gave no reason. The log names no sender."""
+    if not failed:
+        return
+    explained = {kill.name for kill in run.record.out_of_memory_kills}
+    explained.update(each.name for each in run.record.container_exits if each.out_of_memory)
+    is_in_load = _make_time_filter(run, failed)
+    kills = [kill for kill in _read_unexpected_entries(run).kills if is_in_load(kill.t_ns)]
+    for node, (first, *_) in group_by(kills, lambda kill: kill.node).items():
+        if node not in explained:
+            phrase = f"A PostgreSQL process of {node} was killed by signal 9 {_describe_time(run, first.t_ns)}"
+            yield ObservedFact(phrase, CONTAINER_EXIT_TAG, _can_explain_failures(run, node, failed))
+
+
 def _describe_server_error(run: Run, failed: Sequence[LoadBlock]) -> Iterator[ObservedFact]:
     if not failed:
         return
-    logged, incomplete_nodes = _read_unexpected_errors(run)
+    logged, _, incomplete_nodes = _read_unexpected_entries(run)
     is_in_load = _make_time_filter(run, failed)
     by_template = group_by([e for e in logged if is_in_load(e.t_ns)], lambda error: _VALUE.sub("…", error.message))
     if not by_template:
@@ -191,20 +232,27 @@ def _describe_server_error(run: Run, failed: Sequence[LoadBlock]) -> Iterator[Ob
 
 
 @cache_per_run
-def _read_unexpected_errors(run: Run) -> tuple[list[_LoggedError], set[str]]:
-    """Return the first line of each error that follows no injected fault, and the nodes whose log is incomplete."""
+def _read_unexpected_entries(run: Run) -> _UnexpectedEntries:
+    """Return the first line of each logged error or kill that follows no injected fault."""
     try:
         records = json_files.read_json_lines(run.path / layout.SERVER_LOG)  # Secrets were masked when it was written.
     except RunUnreadable:  # `Run.log` reports this; the measurements do not depend on the log.
         records = []
     faults = [effect for effect in list_operation_effects(run) if effect.stops_nodes]
-    errors = []
-    for record in (record for record in records if record.get("level") in ("ERROR", "FATAL", "PANIC")):
-        message = _POSITION.sub("", record["message"].partition("\n")[0])
-        error = _LoggedError(record["t_ns"], record["node"], message)
-        if not any(_follows_fault(error, fault) for fault in faults) and not _CANCELLATION.search(message):
-            errors.append(error)
-    return errors, {record["node"] for record in records if "problem" in record}
+
+    def list_entries(*levels: str) -> list[_LoggedError]:
+        entries = [
+            _LoggedError(record["t_ns"], record["node"], _POSITION.sub("", record["message"].partition("\n")[0]))
+            for record in records
+            if record.get("level") in levels
+        ]
+        return [entry for entry in entries if not any(_follows_fault(entry, fault) for fault in faults)]
+
+    return _UnexpectedEntries(
+        errors=[entry for entry in list_entries("ERROR", "FATAL", "PANIC") if not _CANCELLATION.search(entry.message)],
+        kills=[entry for entry in list_entries("LOG") if _KILLED_PROCESS.search(entry.message)],
+        incomplete_nodes={record["node"] for record in records if "problem" in record},
+    )
 
 
 def _follows_fault(error: _LoggedError, fault: OperationEffect) -> bool:

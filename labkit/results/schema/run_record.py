@@ -244,6 +244,13 @@ class ContainerExit(StoredModel):
     restarted: bool  # whether it started again during the run
 
 
+class OutOfMemoryKill(StoredModel):
+    """An `oom` event of Docker that the container survived: the kernel killed one or more of its child processes."""
+
+    name: str
+    at_ns: int  # since the run started
+
+
 class ContainerLimits(StoredModel):
     """A container's limits at the start of a run. Its CPU quota can change, and so is among the samples."""
 
@@ -297,6 +304,7 @@ class RunRecord(StoredModel, Generic[B]):
     outside_backend: OutsideBackend | None = None
     containers: list[str] = []  # the sampled containers other than the nodes, and a measured `outside_backend`
     container_exits: list[ContainerExit] = []
+    out_of_memory_kills: list[OutOfMemoryKill] = []
     container_limits: dict[str, ContainerLimits] = {}  # only the nodes and containers that have a limit
     concurrent_loads: list[ConcurrentLoad] = []
     setting_changes: list[SettingChange] = []
@@ -356,6 +364,7 @@ class UpdatableRunFields(TypedDict, total=False):
     outside_backend: OutsideBackend
     containers: Sequence[str]
     container_exits: Sequence[ContainerExit]
+    out_of_memory_kills: Sequence[OutOfMemoryKill]
     container_limits: Mapping[str, ContainerLimits]
     concurrent_loads: Sequence[ConcurrentLoad]
     setting_changes: Sequence[SettingChange]

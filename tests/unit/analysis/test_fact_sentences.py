@@ -20,9 +20,9 @@ def run(make_run):
     return make_run(workloads=("get-user",), arms=ARMS[:1], host_cpu=QUIET, rounds=1, block_s=1.0, rate=200.0, vus=8)
 
 
-def add_errors(run, sqlstates, messages):
+def add_errors(run, sqlstates, messages, level="ERROR"):
     run.update(blocks=[block.with_changes(sqlstates=sqlstates) for block in run.blocks])
-    entry = {"t_ns": run.blocks[0].to_ns, "node": "pg1", "level": "ERROR"}
+    entry = {"t_ns": run.blocks[0].to_ns, "node": "pg1", "level": level}
     json_files.append_json_lines(run.path / layout.SERVER_LOG, [entry | {"message": text} for text in messages])
     return labkit.open_run(run.path)
 
@@ -68,3 +68,15 @@ def test_container_that_finished_its_work_explains_no_failures(run, exit_code, e
 def test_exhausted_ports_explain_no_timeouts(run, sqlstate, explains):
     run.update(blocks=[block.with_changes(port_errors=1) for block in run.blocks])
     assert [fact.explains_failures for fact in list_run_facts(add_errors(run, {sqlstate: 50}, []))] == [explains]
+
+
+@pytest.mark.parametrize("docker_saw_it", [True, False])
+def test_killed_process_is_named_once_and_memory_only_with_evidence(run, docker_saw_it):
+    if docker_saw_it:
+        run.update(out_of_memory_kills=[{"name": "pg1", "at_ns": run.blocks[0].to_ns - 1}] * 2)
+    messages = [f"server process (PID {pid}) was terminated by signal 9: Killed" for pid in (71, 72)]
+    failed = add_errors(run, {"08006": 50}, messages, level="LOG")
+    (fact,) = list_run_facts(failed)
+    assert fact.explains_failures
+    assert "killed" in failed.answer.main_warning
+    assert ("memory" in fact.phrase) == docker_saw_it
