@@ -12,7 +12,7 @@
 # From the environment, all optional:
 #   LABKIT_PG_IMAGE     an image with PostgreSQL's programs, user postgres, sh and util-linux's setpriv; not Alpine
 #   LABKIT_NODE_CPUS    CPUs each node may use, such as 0.25; 0: all
-#   LABKIT_NODE_MEMORY  memory each node may use, such as 1g; 0: all
+#   LABKIT_NODE_MEMORY  memory each node may use, such as 1g, with no swap; 0: all
 #   LABKIT_HEALTH_INTERVAL time between a node's health checks, which use its CPU quota; 5s, or 5m if labkit creates it
 #   LABKIT_CLUSTER      name of the cluster: of its containers, volumes and network
 #   LABKIT_PASSWORDS    the file of passwords
@@ -42,6 +42,7 @@ x-node: &node
   security_opt: ["no-new-privileges:true"]
   cpus: ${LABKIT_NODE_CPUS:-0}
   mem_limit: ${LABKIT_NODE_MEMORY:-0}
+  memswap_limit: ${LABKIT_NODE_MEMORY:-0} # memory plus swap, so no swap: it would count as the server's disk I/O
   shm_size: 256m # parallel queries
   stop_signal: SIGINT # a fast shutdown
   stop_grace_period: 60s

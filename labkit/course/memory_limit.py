@@ -13,7 +13,6 @@ from labkit.errors import LabkitError
 from labkit.kit.measuring.container_limits import read_container_limits
 
 LABEL = "memory limit per server"
-_BUFFERS_SHARE = 0.2
 _MAX_BUFFERS_MIB = 256  # as in configs/postgresql/
 # Memory that the kernel cannot reclaim, besides shared_buffers; rounded up from a container's cgroup counters.
 _SERVER_MIB, _CONNECTION_MIB, _SORT_BYTES_PER_USER = 32, 2, 80
@@ -22,7 +21,7 @@ _MAX_SORT_MIB = 256  # the maintenance_work_mem with which seeding builds the in
 
 def fit_settings(node_memory: str) -> dict[str, str]:
     """Return the shared_buffers for a valid memory limit."""
-    buffers_mib = int(_BUFFERS_SHARE * container_limits.parse_memory(node_memory) / MIB)
+    buffers_mib = int(container_limits.BUFFERS_SHARE * container_limits.parse_memory(node_memory) / MIB)
     return {"shared_buffers": f"{min(buffers_mib, _MAX_BUFFERS_MIB)}MB"}
 
 
@@ -54,4 +53,4 @@ def _estimate_needed_mib(users: int, connections: int) -> int:
     """Estimate the lowest limit at which the primary survives both the index builds and the loads."""
     sort_mib = min(users * _SORT_BYTES_PER_USER / MIB, _MAX_SORT_MIB)
     private_mib = _SERVER_MIB + max(sort_mib, connections * _CONNECTION_MIB)
-    return max(math.ceil(private_mib / (1 - _BUFFERS_SHARE)), container_limits.MIN_MEMORY_BYTES // MIB)
+    return max(math.ceil(private_mib / (1 - container_limits.BUFFERS_SHARE)), container_limits.MIN_MEMORY_BYTES // MIB)

@@ -12,6 +12,8 @@ from fixtures.optional_programs import needs
 
 import labkit
 from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.frames.observed_facts import list_run_facts
+from labkit.clusters.waiting import wait_until
 from labkit.course import memory_limit, read_finding
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
@@ -77,3 +79,31 @@ def test_finding_gives_the_disk_reads_of_a_table_that_exceeds_the_limit(cluster)
     assert "cached" not in finding
     assert run.answer.conditions == {"memory limit": "128 MiB for each node"}
     assert [node.sql("SHOW shared_buffers").iloc[0, 0] for node in cluster.nodes] == ["25MB", "25MB"]
+
+
+def test_small_limit_warns_allows_no_swap_and_its_kill_is_named(caplog):
+    name = f"small-memory-{os.getpid()}"
+    try:
+        primary = labkit.up(name, 0, provider="docker", node_memory="160m").primary()
+        (advised,) = re.findall(r"node_memory = 160m .* shared_buffers = 256MB .* (\d+MB)", caplog.text)
+        assert primary.sql("SHOW shared_buffers").iloc[0, 0] == "256MB"
+        container = primary.control.container()
+        if not container.client.info()["SwapLimit"]:
+            pytest.skip("the engine cannot limit swap")
+        assert container.attrs["HostConfig"]["MemorySwap"] == 160 * 2**20
+
+        caplog.clear()
+        cluster = labkit.up(name, 0, provider="docker", node_memory="160m", settings={"shared_buffers": advised})
+        assert "shared_buffers" not in caplog.text
+
+        with labkit.background_load(cluster, "SELECT pg_sleep(0.01)", vus=1) as load:
+            with pytest.raises(labkit.LabkitError):
+                primary.sql("SELECT length(repeat(repeat('x', 1000), 500000))")
+            wait_until(lambda: len(primary.log("reinitializing")), 120, "crash recovery")
+            primary.wait_ready(120)
+        (phrase,) = (fact.phrase for fact in list_run_facts(load.run) if "killed" in fact.phrase)
+        assert re.search("pg1 for lack of memory .* 160 MiB", phrase)
+        assert str(load.run).count(phrase) == 1
+        assert not load.run.record.container_exits
+    finally:
+        labkit.down(name, provider="docker", purge=True)

@@ -14,6 +14,8 @@ from labkit.errors import BadInput
 CPUS_VARIABLE, MEMORY_VARIABLE = "LABKIT_NODE_CPUS", "LABKIT_NODE_MEMORY"
 MIN_MEMORY_BYTES = 128 * MIB
 """The lowest memory limit for a container. Below it, a new server runs out of memory and is killed during setup."""
+BUFFERS_SHARE = 0.2
+"""The share of a memory limit for shared_buffers that leaves room for connections and sorts."""
 DEFAULT_CPU_PERIOD_US = 100_000
 _UNITS = {"": 1, "b": 1, "k": 2**10, "kb": 2**10, "m": MIB, "mb": MIB, "g": GIB, "gb": GIB}
 

@@ -16,6 +16,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from labkit._internal import files, paths
+from labkit._internal.number_formatting import MIB
+from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
@@ -32,6 +34,7 @@ from labkit.errors import ClusterError
 IMAGE_VARIABLE, DEFAULT_IMAGE = "LABKIT_PG_IMAGE", "postgres:18"
 READY_DEADLINE_S = 120.0
 _SERVER_PORT = 5432
+_SHARED_BUFFERS_QUERY = "SELECT size, pg_size_bytes(size) FROM current_setting('shared_buffers') AS size"
 _WORKING_FOLDER_LABEL = "com.docker.compose.project.working_dir"
 
 
@@ -178,6 +181,7 @@ class DockerProvider:
         server_exits.wait_streaming_or_exit(cluster, READY_DEADLINE_S)
         if spec.settings is not None and with_data:
             settings_change.warn_about_overrides(cluster, {*spec.settings, *config_files.parse_settings(kept_text)})
+        _warn_if_buffers_exceed_memory(cluster, spec)
         return cluster
 
     def _build_cluster(self, engine: Engine, name: str) -> Cluster:
@@ -232,6 +236,24 @@ def _create_containers(
         if ignored := " and ".join(container_limits.list_ignored_limits(os.environ, host_config, spec.node_memory)):
             reason = f"the engine created the container without the limit in {ignored}"
             raise ClusterError(reason, node=node, remedy=make_text_remedy(f"unset {ignored}"))
+
+
+def _warn_if_buffers_exceed_memory(cluster: Cluster, spec: ClusterSpec) -> None:
+    """Warn if shared_buffers alone would fill a node's memory. The server starts, because unused buffers take none."""
+    limit = spec.node_memory or os.environ.get(container_limits.MEMORY_VARIABLE) or "0"
+    if not (limit_bytes := container_limits.parse_memory(limit)):
+        return
+    limit_name = "node_memory" if spec.node_memory else container_limits.MEMORY_VARIABLE
+    for node in cluster.nodes:
+        with node.own_session() as connection:
+            buffers, buffers_bytes = sql.fetch_row(connection, _SHARED_BUFFERS_QUERY)
+        if buffers_bytes >= limit_bytes:
+            log.warning(
+                f"{limit_name} = {limit} is too small for shared_buffers = {buffers} on {node.name}: the kernel will "
+                f"kill server processes as the buffers fill. Raise {limit_name}, or lower shared_buffers to "
+                f"{int(container_limits.BUFFERS_SHARE * limit_bytes / MIB)}MB in the cluster's settings."
+            )
+            return
 
 
 def _mounts_moved_folder(container: Container) -> bool:
