@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import numpy as np
@@ -90,6 +91,26 @@ def _read_block_service(run: Run, block: int) -> BlockService:
     return BlockService(successes, failures)
 
 
+def find_gaps_with_waiting_requests(run: Run, block: LoadBlock, min_ns: int) -> list[Gap]:
+    """List the measured times of over `min_ns` in which requests waited, and no node sent a successful response."""
+    from_ns, to_ns = block.measured_span_ns
+    successes = read_block_service(run, block).successes.values()
+    gaps = _find_gaps(successes).clip(from_ns, to_ns)
+    gaps = gaps[gaps[:, 1] - gaps[:, 0] > min_ns]
+    waiting = _read_waiting_periods(run, block, min_ns) if len(gaps) else _NO_PERIODS
+    overlaps = (waiting.clip(*gap) for gap in gaps)
+    return [Gap(*period) for parts in overlaps for period in parts[parts[:, 1] - parts[:, 0] > min_ns].tolist()]
+
+
+def _read_waiting_periods(run: Run, block: LoadBlock, min_ns: int) -> Periods:
+    """Return the periods in which a request with a latency of at least `min_ns` was in flight."""
+    parts = []
+    for rows in run.iter_table_batches("ops", ["start_ns", "latency_ns"], block.block):
+        if not (slow := rows[rows["latency_ns"] >= min_ns]).empty:
+            parts.append(_merge_periods(np.column_stack([slow["start_ns"], slow["start_ns"] + slow["latency_ns"]])))
+    return _merge_periods(np.concatenate(parts)) if parts else _NO_PERIODS
+
+
 @cache_per_run
 def find_inactive_periods(run: Run, node: str) -> Periods:
     """Return the periods without evidence that a node was serving clients.
@@ -114,6 +135,11 @@ def find_inactive_periods(run: Run, node: str) -> Periods:
     if any(target.primary == node for target in run.events_of(KeyedWritesTarget)):
         times = np.fromiter(key_log.read_acknowledgement_times(run.path), np.int64)
         active.append(np.column_stack([times, times])[times < replaced_ns])
+    return _find_gaps(active)
+
+
+def _find_gaps(active: Iterable[Periods]) -> Periods:
+    """Return the periods since the run's epoch that none of `active` covers."""
     periods = _merge_periods(np.concatenate([np.array([[0, 0], [sys.maxsize, sys.maxsize]]), *active]))
     return np.column_stack([periods[:-1, 1], periods[1:, 0]])
 

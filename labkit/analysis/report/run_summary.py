@@ -12,6 +12,7 @@ from labkit.analysis.frames.saturation_rules import describe_saturated_container
 from labkit.analysis.summaries import audit_summary, caveats, paired_changes, plain_text, run_conditions
 from labkit.analysis.summaries.missing_metrics import warn_about_missing_metrics
 from labkit.analysis.summaries.stale_replicas import warn_about_stale_replicas
+from labkit.analysis.summaries.stalls import warn_about_stall
 from labkit.results.checkers import completeness, server_settings
 from labkit.results.schema import IMPORTED, Summary
 from labkit.results.schema.answer import Answer
@@ -88,6 +89,7 @@ def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answ
             *caveats.warn_about_suspension(run),
             *warn_about_stale_replicas(run),
             *caveats.warn_about_disabled_fsync(run),
+            *warn_about_stall(run),
             *caveats.add_cpu_warnings(run, answer.doubts),
             *warn_about_missing_metrics(run),
             *(caveats.warn_about_unflushed_commits(run) if run.record.load_writes else ()),

@@ -151,6 +151,7 @@ def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False
     table.attrs["warning_keys"] = warnings | {note: key for note, key in conditions.items() if key}
     table.attrs["notes"] = [
         *warnings,
+        *comparison.describe_injected_stalls(),
         *conditions,
         *comparison.describe_differing_conditions(),
         *comparison.describe_unused_runs(),

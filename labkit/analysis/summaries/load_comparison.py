@@ -17,6 +17,7 @@ from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.load_groups import LoadGroup, RunsByTitle, TitledList
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries.run_warnings import SharedWarning, group_conditions, group_warnings
+from labkit.analysis.summaries.stalls import describe_injected_stalls
 from labkit.results import run_labels
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
@@ -101,6 +102,10 @@ class LoadComparison:
     def describe_recorded_conditions(self) -> dict[str, str | None]:
         """Return the notes of `group_conditions`, such as one on a memory limit."""
         return group_conditions(self._name_runs())
+
+    def describe_injected_stalls(self) -> list[str]:
+        """Describe each injected outage that stalled a load, with the name of its run."""
+        return [f"{name}: {text}" for name, run in self._name_runs().items() for text in describe_injected_stalls(run)]
 
     def _name_runs(self) -> dict[str, Run]:
         """Name each run by its title and its position in that title's list."""

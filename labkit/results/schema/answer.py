@@ -23,6 +23,8 @@ STALE_REPLICA_TAG, PAUSED_REPLAY_TAG = "stale replica", "replay paused"
 """The tags of the warnings that a replica's reads may be stale."""
 CONTAINER_EXIT_TAG, NO_PORTS_TAG, SERVER_ERROR_TAG = "container exit", "no ports", "server error"
 """The tags of the observed facts, which precede all other warnings."""
+STALL_TAG = "stall"
+"""The tag of the warning that no request succeeded for a while."""
 STALE_LAG_S = 10.0
 """A replica that serves reads with a higher lag gets a warning."""
 
@@ -145,9 +147,9 @@ class Answer(StoredModel):
 
     @property
     def leading_warnings(self) -> list[str]:
-        """The warnings shown beside the conclusion: observed facts, stale replicas, fsync, and the next one."""
+        """The warnings shown beside the conclusion: observed facts, stalls, stale replicas, fsync, and the next one."""
         facts = (CONTAINER_EXIT_TAG, NO_PORTS_TAG, SERVER_ERROR_TAG)
-        always_shown = (*facts, STALE_REPLICA_TAG, PAUSED_REPLAY_TAG, NO_FSYNC_TAG)
+        always_shown = (*facts, STALL_TAG, STALE_REPLICA_TAG, PAUSED_REPLAY_TAG, NO_FSYNC_TAG)
         positions = [position for position, warning in enumerate(self.doubts, 1) if warning.tag in always_shown]
         return [warning.phrase for warning in self.doubts[: max(positions, default=0) + 1]]
 
