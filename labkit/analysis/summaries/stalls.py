@@ -66,7 +66,8 @@ def _find_matching_outage(run: Run, stall: _Stall) -> NodeOutage | None:
 @cache_per_run
 def _find_stalls(run: Run) -> list[_Stall]:
     """List the stalls in the measured periods, unless a stall is the subject of the experiment."""
-    if not list_result_blocks(run) or not run.has_table("ops") or run.events_of(ServerStalled):
+    has_loads = any(isinstance(block, LoadBlock) and block.has_results for block in run.blocks)
+    if not has_loads or not run.has_table("ops") or run.events_of(ServerStalled):
         return []
     stalls: list[_Stall] = []
     for _, _, blocks in group_blocks_by_workload_and_arm(run):
