@@ -14,6 +14,7 @@ from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
 from labkit.analysis.formatting import SentenceList
+from labkit.analysis.frames.host_cpu import name_other_programs_in
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.report import run_summary as summaries
 from labkit.analysis.summaries import html, plain_text
@@ -110,7 +111,7 @@ def verdicts(run: Run, fail_if: FailIf = "never") -> SentenceList:
     run_answer = run.answer
     reasons = [f"is not valid: {'; '.join(run_answer.problems)}"] if run_answer.problems and fail_if != "never" else []
     if fail_if == "disturbed" and summaries.had_cpu_interference(run):
-        reasons.append("was disturbed: other programs used CPU during the measurement")
+        reasons.append(f"was disturbed: {name_other_programs_in(run)} used CPU during the measurement")
     if reasons:
         error = RunError(f"run {run.id} {', and '.join(reasons)} (fail_if is {fail_if})")
         error.exit_code = 1

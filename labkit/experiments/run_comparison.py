@@ -14,6 +14,7 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.frames import block_timeline, disturbed_blocks
+from labkit.analysis.frames.host_cpu import name_other_programs_in
 from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import compare as comparison_statistics
@@ -217,7 +218,9 @@ def _explain_why_not_comparable(run: Run) -> str | None:
 def _list_reasons_to_distrust_limits(runs: Sequence[Run], by_run: bool) -> list[str]:
     """Return the reasons not to trust a confidence interval from these runs: invalid runs, or a busy machine."""
     reasons = [f"{run.id} is not valid" for run in runs if run.answer.problems]
-    reasons += [f"other programs disturbed {run.id}" for run in runs if not by_run and disturbed_blocks(run)]
+    reasons += [
+        f"{name_other_programs_in(run)} disturbed {run.id}" for run in runs if not by_run and disturbed_blocks(run)
+    ]
     return list(dict.fromkeys(reasons))
 
 

@@ -131,6 +131,12 @@ def _list_backend_pids(probes: Sequence[Probe]) -> dict[str, Sequence[int]]:
     return {probe.node: probe.pids for probe in probes if isinstance(probe, BackendProcessProbe)}
 
 
+def _uses_published_ports(run: Run, nodes: Sequence[Node], published_ports: Collection[int]) -> bool:
+    """Return whether labkit reaches containers at its own machine's address, and not on their network."""
+    has_containers = run.record.provider in ("docker", "compose") or bool(published_ports)
+    return has_containers and any(is_local_host(node.host) for node in nodes)
+
+
 class Sampler:
     """A context manager that samples `nodes`, the host and named processes into the run's `samples` table.
 
@@ -185,6 +191,7 @@ class Sampler:
             self._every_tick += [KernelThreadProbe()] if KernelThreadProbe.is_available() else []
         if proxies := find_docker_proxies({*(node.port for node in nodes), *published_ports}):
             self._every_tick.append(ProcessProbe(DOCKER_PROXY, proxies))
+        self._has_hidden_forwarder = not proxies and _uses_published_ports(run, nodes, published_ports)
         # Note whether a server runs on this machine but cannot be measured. Its CPU time would otherwise be mistaken
         # for that of unrelated programs.
         self._has_unmeasured_servers = any(
@@ -265,7 +272,14 @@ class Sampler:
         with self._counters_lock:
             counters = {key: (list(times), list(values)) for key, (times, values) in self._counters.items()}
             late = set(self._delayed_nodes)
-        return CpuCounters(counters, self._cores, blind=self._has_unmeasured_servers, late=late, outside=self._outside)
+        return CpuCounters(
+            counters,
+            self._cores,
+            blind=self._has_unmeasured_servers,
+            late=late,
+            outside=self._outside,
+            hidden_forwarder=self._has_hidden_forwarder,
+        )
 
     def compute_recent_cpu_percent(self, name: str, since_s: float) -> dict[float, float]:
         """Return a node's or container's CPU use by monotonic time, about once a second. NaN marks a gap or restart."""

@@ -12,6 +12,8 @@ import json
 import os
 import struct
 import threading
+import time
+from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
 Keys = np.ndarray[Any, np.dtype[np.int64]]
 OK, WARNED, FAIL, UNKNOWN = range(len(WRITE_OUTCOMES))
 SYNC_EVERY_S = 1.0
+_TIME_EVERY = 31  # transactions; a prime, so that the timed writes do not keep step with a pool of connections
+_MAX_TIMINGS = 4096
 
 _RECORD = struct.Struct("<qqi5sBB")
 _DTYPE = np.dtype(
@@ -36,6 +40,13 @@ _DTYPE = np.dtype(
 )
 INTENT = 255
 _MAGIC = b"labkit ledger 1\n"
+
+
+class WriteLogCost(NamedTuple):
+    """The median duration of a write to the log, and the number of writes."""
+
+    median_ns: int = 0
+    writes: int = 0
 
 
 class WriteLogFile:
@@ -51,6 +62,7 @@ class WriteLogFile:
         self._file = self._create_file(path)
         self._max_transactions, self._transactions = most_transactions, 0
         self._epoch_ns = epoch_ns
+        self._timings_ns, self._timed_writes = deque[int](maxlen=_MAX_TIMINGS), 0
         self._closing = threading.Event()
         # fsync runs in a thread, so that it does not block the load.
         self._sync_thread = threading.Thread(target=self._sync_periodically, name="labkit-write-log", daemon=True)
@@ -61,17 +73,37 @@ class WriteLogFile:
         if self._transactions == self._max_transactions:
             self._rotate_file()
         self._transactions += 1
-        os.write(self._file, _RECORD.pack(key, now - self._epoch_ns, rows, b"", node, INTENT))
+        record = _RECORD.pack(key, now - self._epoch_ns, rows, b"", node, INTENT)
+        if self._transactions % _TIME_EVERY:
+            os.write(self._file, record)
+        else:
+            self._write_timed(record)
 
     def record_outcome(self, key: int, rows: int, node: int, now: int, outcome: int, sqlstate: str = "") -> None:
         """Record how a transaction ended. `outcome` is OK, WARNED, FAIL or UNKNOWN."""
         os.write(self._file, _RECORD.pack(key, now - self._epoch_ns, rows, sqlstate.encode(), node, outcome))
+
+    def take_cost(self) -> WriteLogCost:
+        """Estimate the cost of the writes since the last call.
+
+        Use the median, because on a busy machine a few writes include a long wait for a core.
+        """
+        median_ns = sorted(self._timings_ns)[(len(self._timings_ns) - 1) // 2] if self._timings_ns else 0
+        transactions, self._timed_writes = self._timed_writes * _TIME_EVERY, 0
+        self._timings_ns.clear()
+        return WriteLogCost(median_ns, writes=2 * transactions)
 
     def close(self) -> None:
         if not self._closing.is_set():
             self._closing.set()
             self._sync_thread.join()
             os.close(self._file)
+
+    def _write_timed(self, record: bytes) -> None:
+        began_ns = time.monotonic_ns()
+        os.write(self._file, record)
+        self._timings_ns.append(time.monotonic_ns() - began_ns)
+        self._timed_writes += 1
 
     def _create_file(self, path: Path) -> int:
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o644)

@@ -43,6 +43,7 @@ def host_cpu(run: Run) -> pd.DataFrame:
       hypervisor), and service if an HTTP service was used. These columns add up to the column `cores`. An unknown value
       is NaN. If lab, kernel or stolen is unknown, its CPU usage is included in others. If `cores` are those of
       Docker's virtual machine, generator, lab, service and a backend's process ran outside it, and are not in the sum.
+      Docker's port forwarding is in others if no docker-proxy process was visible, as with Docker Desktop.
     - disturbed (bool or None): whether others and stolen together exceeded 10 % of the cores.
     """
     usage_by_block = cpu_usage_by_block(run)
@@ -98,7 +99,7 @@ def disturbances(run: Run) -> list[str]:
         return []
     blocks, total, mean = summary
     includes_labkit = mean.lab is None and not (run.record.host and run.record.host.engine_cores)
-    others = "other programs, labkit among them," if includes_labkit else "other programs"
+    others = name_other_programs(mean) + (", labkit among them," if includes_labkit else "")
     consumers = [(others, "used", mean.others or 0.0), ("the hypervisor", "took", mean.stolen or 0.0)]
     listed = [part for part in consumers if part[2] >= 0.01] or consumers[:1]
     first, *more = [f"{consumer} {verb} {format_cores(amount)}" for consumer, verb, amount in listed]
@@ -129,9 +130,21 @@ def was_disturbed_by_programs(run: Run) -> bool:
     return summary is not None and not is_mostly_stolen(summary[2])
 
 
+def name_other_programs(*usages: HostCpu | None, capitalize: bool = False) -> str:
+    """Name the consumers of the share `others`, which includes Docker's port forwarder if that was not visible."""
+    name = "Other programs" if capitalize else "other programs"
+    includes_forwarding = any(usage is not None and usage.others_include_forwarding for usage in usages)
+    return f"{name} (including Docker's port forwarding)" if includes_forwarding else name
+
+
+def name_other_programs_in(*runs: Run, capitalize: bool = False) -> str:
+    """Apply `name_other_programs` to all blocks of some runs."""
+    return name_other_programs(*(block.host_cpu for run in runs for block in run.blocks), capitalize=capitalize)
+
+
 def describe_external_cpu(usage: HostCpu) -> str:
     """Return a phrase such as "Other programs used 30 % of the CPU"."""
-    culprit = "Other virtual machines" if is_mostly_stolen(usage) else "Other programs"
+    culprit = "Other virtual machines" if is_mostly_stolen(usage) else name_other_programs(usage, capitalize=True)
     return f"{culprit} used {format_percent(usage.external_cores / usage.cores)} of the CPU"
 
 

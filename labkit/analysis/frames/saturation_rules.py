@@ -20,7 +20,7 @@ from labkit._internal.number_formatting import (
     join_with_and,
 )
 from labkit.analysis.frames import node_outages, request_stats, wait_events
-from labkit.analysis.frames.host_cpu import describe_disturbed_turns, is_mostly_stolen
+from labkit.analysis.frames.host_cpu import describe_disturbed_turns, is_mostly_stolen, name_other_programs
 from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, CpusetUsage, LoadUsage, list_load_usages, list_titled_usages
 from labkit.analysis.frames.measured_blocks import has_only_samples, list_bottleneck_test_blocks
@@ -30,6 +30,7 @@ from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
 from labkit.results.checkers import offered_load
 from labkit.results.checkers.host_cpu import GENERATOR, LAB, SERVICE
+from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
 
 Kind = Literal["offered load", "quota", "generator", "one core", "machine", "connections", "unknown"]
@@ -44,11 +45,12 @@ _ONE_CORE_PERCENT = 75.0, 110.0
 """The CPU use of such a process, which also waits for a core on a busy machine."""
 _MIN_TRAFFIC_BYTES_PER_S = 1000.0  # A busy container with less traffic, such as a batch job, serves no requests.
 _MIN_SAMPLES = 2
+_SLOW_WRITE_NS = 50_000  # An append to a local file takes a few microseconds.
+_NOTABLE_WRITE_LOG_SHARE, _LIMITING_WRITE_LOG_SHARE = 0.25, 0.5
 _CONSUMER_NAMES = {
     GENERATOR: "the load generator",
     LAB: "labkit's sampler",
     SERVICE: "the HTTP service",
-    OTHER_PROGRAMS: "other programs",
     DOCKER_PROXY: "Docker's proxy",
 }
 _PROVEN_KINDS: dict[str, Kind] = {
@@ -149,6 +151,13 @@ def has_busy_generator(run: Run) -> bool:
     return any(map(_kept_generator_busy, list_load_usages(run)))
 
 
+def has_slow_write_log(run: Run) -> bool:
+    """Return whether slow writes to the write log took a notable share of the generator's time in one of the loads."""
+    if not any(isinstance(block, LoadBlock) and block.write_log_fraction for block in run.blocks):
+        return False
+    return any(_compute_slow_write_share(load) >= _NOTABLE_WRITE_LOG_SHARE for load in list_load_usages(run))
+
+
 def find_saturation(load: LoadUsage) -> Saturation:
     """Apply the rules to one load."""
     return replace(_apply_rules(load), unmeasured_backend=describe_unmeasured_backend(load.run))
@@ -240,6 +249,21 @@ def _describe_cpuset_use(cpuset: CpusetUsage) -> str:
     return f"{join_with_and(cpuset.busy_members)} used {min(cpuset.percent, 100):.0f} % of {cores}{queue}"
 
 
+def _waited_for_write_log(load: LoadUsage) -> Saturation | None:
+    if (share := _compute_slow_write_share(load)) < _LIMITING_WRITE_LOG_SHARE:
+        return None
+    each_ms = format_two_significant_digits(load.average(lambda block: block.write_log_median_ns) / 1e6)
+    evidence = f"its writes to the data folder took {each_ms} ms each"
+    evidence += f", and about {format_percent(share)} of the load generator's time"
+    return Saturation("generator", "labkit's write log", evidence)
+
+
+def _compute_slow_write_share(load: LoadUsage) -> float:
+    """Return the write log's share of the generator's time; 0 if its folder was about as fast as a local one."""
+    is_slow = load.average(lambda block: block.write_log_median_ns) >= _SLOW_WRITE_NS
+    return load.average(lambda block: block.write_log_fraction) if is_slow else 0.0
+
+
 def _kept_generator_busy(load: LoadUsage) -> Saturation | None:
     if load.cpu is None or _is_machine_full(load) or any(block.reported for block in load.blocks):  # k6 has threads
         return None
@@ -296,6 +320,8 @@ def _name_consumer(load: LoadUsage, name: str) -> str:
         return "labkit, with the generator of the concurrent load,"
     if name == OTHER_PROGRAMS and describe_unmeasured_backend(load.run):
         return "unmeasured processes"  # The backend may be one of them.
+    if name == OTHER_PROGRAMS:
+        return name_other_programs(load.cpu)
     return _CONSUMER_NAMES.get(name, name)
 
 
@@ -318,6 +344,7 @@ _RULES: tuple[Callable[[LoadUsage], Saturation | None], ...] = (
     _served_offered_load,
     _used_cpu_quota,
     _filled_cpuset,
+    _waited_for_write_log,
     _kept_generator_busy,
     _filled_one_core,
     _filled_machine,

@@ -46,7 +46,7 @@ from labkit._internal.number_formatting import (
     join_with_and,
 )
 from labkit.analysis.frames import node_outages
-from labkit.analysis.frames.host_cpu import pooled_cpu_usage
+from labkit.analysis.frames.host_cpu import name_other_programs, pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import (
     MeasuredBlock,
     list_bottleneck_test_blocks,
@@ -290,7 +290,7 @@ def _identify_bottleneck(
         period_usage = pooled_cpu_usage(run, blocks)
         if period_usage is not None and period_usage.has_interference:
             cores = f"{format_cores(period_usage.external_cores)} of {format_quantity(period_usage.cores, 'core')}"
-            return UNKNOWN, f"other programs used {cores} {period}"
+            return UNKNOWN, f"{name_other_programs(period_usage)} used {cores} {period}"
     if gains := [change for change in changes if classify_gain(change.low, change.high) == "gain"]:
         gains.sort(key=lambda change: -change.low)
         busy = "" if usage is None else f", with {_describe_cpu_usage(usage)} busy"
@@ -360,7 +360,7 @@ def _describe_cpu_usage(usage: HostCpu) -> str:
         "load generator": usage.generator,
         "lab": usage.lab,
         "kernel threads": usage.kernel,
-        "other programs": usage.others,
+        name_other_programs(usage): usage.others,
         "stolen": usage.stolen,
     }
     consumers = ", ".join(f"{name} {format_cores(value)}" for name, value in parts.items() if value and value >= 0.005)

@@ -24,7 +24,7 @@ from labkit.analysis.frames.measured_blocks import (
 )
 from labkit.analysis.frames.observed_facts import list_run_facts
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.frames.saturation_rules import has_busy_generator
+from labkit.analysis.frames.saturation_rules import has_busy_generator, has_slow_write_log
 from labkit.analysis.frames.utilisation_and_validity import describe_most_common_error
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS
 from labkit.analysis.statistics import compare
@@ -38,6 +38,11 @@ from labkit.results.store import Run
 
 _MAX_PHRASE_CHARS = 140  # length limit for a warning that quotes a server's error message
 SHARED_CPU_TAG = "shared CPU"
+_SLOW_WRITE_LOG = (
+    "labkit's write log slowed the load, because the data folder is slow: put the clone on a local disk (on Windows, "
+    "in WSL2's home folder), or set `LABKIT_DATA=~/labkit-data` (for the lab's container, in its `environment` in "
+    "docker-compose.yaml)"
+)
 LOG_WARNING_TAG = "see the log"
 MANUAL_RUN_TAG = "by hand"
 """The tag of the warning that a person stepped through the run manually.
@@ -188,7 +193,9 @@ def warn_about_failed_requests(run: Run) -> list[Caveat]:
 
 
 def warn_about_busy_generator(run: Run) -> list[Caveat]:
-    """Warn if a load generator was nearly always busy. This does not prove that it was the bottleneck."""
+    """Warn if a load generator waited for its write log, or was nearly always busy and may be the bottleneck."""
+    if has_slow_write_log(run):
+        return [Caveat(phrase=_SLOW_WRITE_LOG, tag="slow write log")]
     if not has_busy_generator(run) and not block_stats.list_loads_with_busy_generator(run):
         return []
     if run.parameters.get("workload") == INSERT:  # it allows only one process

@@ -15,7 +15,7 @@ from labkit._internal.number_formatting import (
 )
 from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, SideBySideCharts
-from labkit.analysis.frames.host_cpu import summarize_cpu_interference
+from labkit.analysis.frames.host_cpu import name_other_programs_in, summarize_cpu_interference
 from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, server_differences
@@ -295,7 +295,8 @@ def _warn_about_failed_requests(a: RunGroup, b: RunGroup) -> list[Caveat]:
 def _warn_about_shared_cpu(a: RunGroup, b: RunGroup) -> list[Caveat]:
     runs, warnings = [*a, *b], []
     if affected := sum(summarize_cpu_interference(run) is not None for run in runs):
-        phrase = f"Other programs used the CPU in {affected} of {len(runs)} runs: times and rates may be off"
+        others = name_other_programs_in(*runs, capitalize=True)
+        phrase = f"{others} used the CPU in {affected} of {len(runs)} runs: times and rates may be off"
         warnings.append(Caveat(phrase=phrase, tag="shared CPU"))
     if unknown := sum(bool(frames.unaccounted(run)) for run in runs):
         phrase = f"For {unknown} of {len(runs)} runs it is unknown whether other programs used the machine"

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from labkit._internal.number_formatting import format_min_to_max, format_percent
 from labkit.analysis.formatting import describe_validity_problems
-from labkit.analysis.frames.host_cpu import describe_disturbed_turns, summarize_cpu_interference
+from labkit.analysis.frames.host_cpu import describe_disturbed_turns, name_other_programs, summarize_cpu_interference
 from labkit.analysis.summaries.caveats import SHARED_CPU_TAG
 from labkit.analysis.summaries.run_conditions import CONCURRENT_LOAD, describe_conditions
 from labkit.results.schema.answer import format_condition
@@ -86,4 +86,5 @@ def _describe_shared_cpu(runs: Sequence[Run]) -> str:
     disturbed, totals, usages = zip(*filter(None, map(summarize_cpu_interference, runs)), strict=True)
     shares = format_min_to_max((usage.external_cores / usage.cores for usage in usages), format_percent)
     when = "" if disturbed == totals else f" in {sum(disturbed)} of the {sum(totals)} measurements there"
-    return f"Other programs or virtual machines used {shares} of the CPU{when}: times and rates may be off."
+    others = name_other_programs(*usages, capitalize=True)
+    return f"{others} or virtual machines used {shares} of the CPU{when}: times and rates may be off."

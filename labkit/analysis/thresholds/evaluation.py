@@ -9,6 +9,7 @@ from typing import Any
 from labkit._internal.number_formatting import format_percent, format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import arm_label
+from labkit.analysis.frames.host_cpu import name_other_programs_in
 from labkit.analysis.frames.utilisation_and_validity import find_error_rate_problems
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
@@ -218,7 +219,8 @@ def _build_result(
         # candidate runs, and a good result if they did so during the baseline runs.
         is_worse = (estimate.value < threshold.limit) == (threshold.metric == "requests/s")
         if any(map(frames.disturbed_blocks, runs if is_worse else against)):
-            verdict, why = "cannot tell", "other programs slowed baseline or candidate, and may explain the result"
+            others = name_other_programs_in(*runs, *against)
+            verdict, why = "cannot tell", f"{others} slowed baseline or candidate, and may explain the result"
     return ThresholdResult(threshold, title, verdict, estimate.value, estimate.low, estimate.high, why or remark)
 
 
@@ -271,7 +273,8 @@ def _collect_warnings(thresholds: Sequence[Threshold], runs: RunGroup, against: 
         assumed = f"at least {100 * estimates.MIN_RUN_NOISE:g} %"
         notes.append(f"With fewer than {MIN_ROUNDS} runs each, the noise between runs is assumed to be {assumed}.")
     if any(map(frames.disturbed_blocks, runs)) and any(item.metric != "errors" for item in thresholds):
-        notes.append("Other programs used CPU during the run: times and rates may be better without them.")
+        others = name_other_programs_in(*runs, capitalize=True)
+        notes.append(f"{others} used CPU during the run: times and rates may be better without them.")
     return notes
 
 

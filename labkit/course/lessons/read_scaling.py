@@ -14,7 +14,7 @@ from labkit._internal.number_formatting import (
 from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, StackedCharts
 from labkit.analysis.formatting import arm_label
-from labkit.analysis.frames.host_cpu import pooled_cpu_usage
+from labkit.analysis.frames.host_cpu import name_other_programs, pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.summaries import paired_changes
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
@@ -74,7 +74,8 @@ def _answer_idle_cpu_share(run: Run) -> MeasuredAnswer:
     used = f"Of {cores}, the servers used {format_two_significant_digits(sum(cpu.servers.values()))}"
     used += f" and the load generator {format_two_significant_digits(cpu.generator)}."
     if cpu.has_interference:
-        used += f" Other programs used {format_two_significant_digits(cpu.external_cores)}."
+        others = name_other_programs(cpu, capitalize=True)
+        used += f" {others} used {format_two_significant_digits(cpu.external_cores)}."
     if cpu.is_saturated:
         return MeasuredAnswer(100 * idle, f"{used} A replica on this machine adds no cores: it has to share these.")
     return MeasuredAnswer(

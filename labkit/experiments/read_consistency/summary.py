@@ -26,7 +26,7 @@ from labkit._internal.number_formatting import (
 )
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.charts import Chart, GridCell, GridChart
-from labkit.analysis.frames.host_cpu import summarize_cpu_interference
+from labkit.analysis.frames.host_cpu import name_other_programs_in, summarize_cpu_interference
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
 from labkit.analysis.summaries import paired_changes
@@ -198,7 +198,7 @@ def _build_best_policy_follow_up(run: Run, own_write_rows: Sequence[Any]) -> Fol
     if not clean:
         text = "No policy that reads from replicas was shown to avoid missed writes."
     elif summarize_cpu_interference(run):
-        text = f"{join_with_and(clean)} missed no writes. Not ranked, as other programs were running."
+        text = f"{join_with_and(clean)} missed no writes. Not ranked, as {name_other_programs_in(run)} were running."
     elif run.parameters.get("think_s"):  # Think time equalizes throughput, so rank the policies by latency.
         best = next(iter_rows(candidates.sort_values("read_p50_ms", kind="stable")))
         latency = format_duration(best.read_p50_ms)

@@ -15,7 +15,7 @@ from labkit._internal.number_formatting import (
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, Segment, StackedCharts, Tone
 from labkit.analysis.formatting import arm_label, capitalize_first
 from labkit.analysis.frames import http_service
-from labkit.analysis.frames.host_cpu import summarize_cpu_interference
+from labkit.analysis.frames.host_cpu import name_other_programs_in, summarize_cpu_interference
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.summaries import caveats, paired_changes, read_load_summary
 from labkit.experiments.service import mutex_cost, pool_size, request_breakdown
@@ -137,7 +137,7 @@ def _build_bottleneck_follow_up(run: Run) -> FollowUp:
     multi_process = paired_changes.build_arm_comparison_rows(run, multiprocess_arm_name(PRIMARY), PRIMARY, _RATE)
     gain = paired_changes.assess_gain(multi_process, "requests")
     if summarize_cpu_interference(run):
-        text = "Unknown: other programs used the machine."
+        text = f"Unknown: {name_other_programs_in(run)} used the machine."
     elif not multi_process:
         text = f"Unknown: only one process was tested. {_describe_direct_speedup(run)}"
     elif gain.outcome in ("gain", "some gain"):

@@ -49,6 +49,7 @@ from labkit.loadgen.generator.target_selection import (
 from labkit.loadgen.generator.transports import create_transport
 from labkit.loadgen.generator.wire_protocol import LEFT_TO_LIBPQ, NO_KNOWN_RESPONSE
 from labkit.loadgen.generator.write_log_writer import open_write_log
+from labkit.results.client_write_log import WriteLogCost
 from labkit.results.schema import TIMEOUT_SQLSTATES, LoadStats
 
 _TICK_NS = 10_000_000
@@ -148,11 +149,13 @@ class LoadEngine:
             self._wait_for_first_responses(self._shared_warmup_end)
         warmup_end_ns, epoch = self._warmup_end_ns, spec.epoch_ns
         self._run_warmup(warmup_end_ns)
+        self._take_write_log_cost()  # discard that of the warm-up
         times_before = OwnTimes.read()
         self._loop(until=self._to)
         if self._stopped:
             self._set_measured_part(warmup_end_ns, time.monotonic_ns())
         own_times = OwnTimes.read() - times_before
+        log_cost = self._take_write_log_cost()
         self._end_arrivals()
         interrupted = self._stopped
         self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
@@ -176,6 +179,8 @@ class LoadEngine:
             dropped=self._sqlstates[records.SQLSTATE_DROPPED],
             generator_cpu_percent=own_times.cpu_percent,
             generator_idle_fraction=own_times.idle_fraction,
+            write_log_median_ns=log_cost.median_ns,
+            write_log_fraction=min(log_cost.median_ns * log_cost.writes / max(own_times.elapsed_ns, 1), 1.0),
             suspended_ns=self._suspensions.suspended_ns,
             pool_busy_fraction=self._recorder.busy_ns / max(connections * (self._to - warmup_end_ns), 1),
             late_ns=self._late_ns,
@@ -186,6 +191,9 @@ class LoadEngine:
             port_errors=port_errors,
             closing_responses=closing_responses,
         )
+
+    def _take_write_log_cost(self) -> WriteLogCost:
+        return WriteLogCost() if self._write_log is None else self._write_log.take_cost()
 
     def _take_connection_counts(self) -> tuple[int, int]:
         """Return the connections' `port_errors` and `closing_responses`, and reset them for the next turn."""

@@ -196,6 +196,8 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
         dropped=sum(shard.dropped for shard in shards),
         generator_cpu_percent=max(shard.generator_cpu_percent for shard in shards),
         generator_idle_fraction=_find_lowest_idle_fraction(shards),
+        write_log_median_ns=max(map(attrgetter("write_log_median_ns"), shards)),
+        write_log_fraction=max(map(attrgetter("write_log_fraction"), shards)),
         suspended_ns=max(map(attrgetter("suspended_ns"), shards)),
         pool_busy_fraction=float(np.mean([shard.pool_busy_fraction for shard in shards])),
         late_ns=max(shard.late_ns for shard in shards),

@@ -12,7 +12,7 @@ from labkit.loadgen.generator.postgres import PostgresConnection
 from labkit.loadgen.generator.proxied_writers import ProxiedConnection, ServerIdentifier
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
-from labkit.results.client_write_log import FAIL, OK, UNKNOWN, WARNED, WriteLogFile
+from labkit.results.client_write_log import FAIL, OK, UNKNOWN, WARNED, WriteLogCost, WriteLogFile
 
 _OUTCOMES = {records.OK: OK, records.FAIL: FAIL, records.UNKNOWN: UNKNOWN}
 
@@ -37,6 +37,9 @@ class WriteLogWriter:
         self._write_log.record_outcome(
             _get_transaction_key(slot), self._rows, slot.node, now, write_log_outcome, sqlstate
         )
+
+    def take_cost(self) -> WriteLogCost:
+        return self._write_log.take_cost()
 
     def close(self) -> None:
         self._write_log.close()

@@ -47,6 +47,7 @@ class CpuCounters:
             reported yet must not be attributed to other programs.
         outside: the process groups that use none of these cores, because the machine is Docker's virtual machine.
             Their usage is reported, but explains none of the machine's busy time.
+        hidden_forwarder: whether Docker forwards published ports in a process that cannot be measured.
     """
 
     def __init__(
@@ -57,7 +58,9 @@ class CpuCounters:
         blind: bool = False,
         late: Collection[str] = (),
         outside: Collection[str] = (),
+        hidden_forwarder: bool = False,
     ) -> None:
+        self._has_hidden_forwarder = hidden_forwarder
         self._monotonic = {
             key: _remove_counter_resets(series, restarts=key[0] != HOST)
             for key, series in counters.items()
@@ -106,6 +109,7 @@ class CpuCounters:
             kernel=None if kernel is None else kernel * scale,
             service=None if service is None else service * scale,
             speed=self._compute_cpu_speed(*span),
+            others_include_forwarding=self._has_hidden_forwarder,
         )
 
     def _compute_cpu_speed(self, from_ns: int, to_ns: int) -> float | None:
@@ -165,8 +169,9 @@ def compute_average_usage(weighted_usages: Sequence[tuple[HostCpu, float]]) -> H
         servers = {name: compute_weighted_mean([usage.get(name, 0.0) for usage in by_node]) or 0.0 for name in names}
     parts: dict[str, Any] = {
         name: compute_weighted_mean([getattr(usage, name) for usage, _ in weighted_usages])
-        for name in HostCpu.model_fields.keys() - {"cores", "servers"}
+        for name in HostCpu.model_fields.keys() - {"cores", "servers", "others_include_forwarding"}
     }
+    parts["others_include_forwarding"] = any(usage.others_include_forwarding for usage, _ in weighted_usages)
     return HostCpu(cores=weighted_usages[0][0].cores, servers=servers, **parts)
 
 

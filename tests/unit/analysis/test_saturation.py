@@ -126,3 +126,26 @@ def test_estimate_of_memory_stays_out_of_the_finding(make_run):
     assert "memory" not in " ".join(read_finding.describe_comparisons({"reads": labkit.open_run(run.path)}))
     run.update(memory_is_estimated=False)  # a Linux kernel without /proc/PID/io
     assert "memory" in " ".join(read_finding.describe_comparisons({"reads": labkit.open_run(run.path)}))
+
+
+@pytest.mark.parametrize(
+    ("median_ns", "share", "is_limit", "is_warned"),
+    [(250_000, 0.8, True, True), (250_000, 0.3, False, True), (250_000, 0.1, False, False), (8_000, 0.6, False, False)],
+)
+def test_write_log_is_named_only_if_slow_writes_take_much_time(make_run, median_ns, share, is_limit, is_warned):
+    run = make_run(workloads=("get-user",), arms=ARMS[:1], host_cpu=LAPTOP, **SMALL)
+    run = set_blocks(run, write_log_median_ns=median_ns, write_log_fraction=share)
+    assert ("write log" in labkit.frames.saturation(run)["text"].item()) == is_limit
+    assert ("slow write log" in [warning.tag for warning in run.answer.doubts]) == is_warned
+
+
+@pytest.mark.parametrize("is_hidden", [False, True])
+def test_share_of_other_programs_names_a_hidden_port_forwarder(make_run, is_hidden):
+    usage = FULL.with_changes(cores=9, others=4.1, others_include_forwarding=is_hidden)
+    run = make_run(workloads=("get-user",), arms=ARMS[:1], host_cpu=usage, **SMALL)
+    for text in (
+        labkit.frames.saturation(run)["text"].item(),
+        *labkit.frames.disturbances(run),
+        str(run.answer.doubts),
+    ):
+        assert ("port forwarding" in text) == is_hidden
