@@ -179,10 +179,10 @@ class LoadStats(StoredModel):
     # The share of the measured part in which the generator was idle: it neither ran nor waited for a core. With several
     # generators, the lowest value. None in older runs, for k6 and imports, and on systems other than Linux.
     generator_idle_fraction: float | None = None
-    # The median duration of a write to the write log, and the share of the measured part that all its writes take at
-    # that speed. With several generators, the highest values. 0 without a write log, and in older runs.
+    # The median duration of a write to the write log; with several generators, the highest value. 0 if no write was
+    # timed: without a write log, with very few transactions, and in older runs.
     write_log_median_ns: int = 0
-    write_log_fraction: float = 0.0
+    write_log_fraction: float = 0.0  # the share of the measured part that all of the log's writes take at that speed
     suspended_ns: int = 0  # how long the generator was suspended, as by Ctrl-Z; with several, the highest value
     pool_busy_fraction: float  # share of connection time with a request in flight, in the measured part
     late_ns: int = 0  # open loop only: the most that the generator fell behind its request schedule
