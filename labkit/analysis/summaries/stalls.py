@@ -19,6 +19,7 @@ from labkit.analysis.frames.measured_blocks import (
 from labkit.analysis.frames.node_outages import NodeOutage, find_outages
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.service_periods import Gap, find_gaps_with_waiting_requests, read_block_service
+from labkit.errors import RunUnreadable
 from labkit.results.schema import LoadBlock, RouteBlock
 from labkit.results.schema.answer import STALL_TAG, Caveat
 from labkit.results.schema.events import ServerStalled
@@ -65,12 +66,19 @@ def _find_matching_outage(run: Run, stall: _Stall) -> NodeOutage | None:
 
 @cache_per_run
 def _find_stalls(run: Run) -> list[_Stall]:
+    try:
+        return _read_stalls(run)
+    except RunUnreadable:  # The run has no loads, or its validity problems name the damaged file.
+        return []
+
+
+def _read_stalls(run: Run) -> list[_Stall]:
     """List the stalls in the measured periods, unless a stall is the subject of the experiment."""
-    has_loads = any(isinstance(block, LoadBlock) and block.has_results for block in run.blocks)
-    if not has_loads or not run.has_table("ops") or run.events_of(ServerStalled):
+    if run.events_of(ServerStalled):
         return []
     stalls: list[_Stall] = []
-    for _, _, blocks in group_blocks_by_workload_and_arm(run):
+    for _, _, of_arm in group_blocks_by_workload_and_arm(run):
+        blocks = [block for block in of_arm if block.list_row_groups()]  # k6 stores no requests, and files get lost.
         candidates = [
             _Stall(block.facts, gap)
             for block in blocks
@@ -84,9 +92,8 @@ def _find_stalls(run: Run) -> list[_Stall]:
 def _may_have_stall(block: MeasuredBlock) -> bool:
     """Return whether a block may have a slow request, and a gap between its responses would be news."""
     facts = block.facts
-    has_every_request = facts.reported is None and facts.sample_weight == 1
     is_explained = facts.suspended_ns or (isinstance(facts, RouteBlock) and facts.trouble)
-    if is_explained or not has_every_request:
+    if is_explained or facts.sample_weight > 1:
         return False
     return bool(block.errors) or 1e6 * block.slowest_ms > _MIN_STALL_NS or _begins_without_responses(block)
 
