@@ -27,6 +27,7 @@ pytest_plugins = [
     "fixtures.consistency_runs",
     "fixtures.direct_path",
     "fixtures.each_provider",
+    "fixtures.failed_readings",
     "fixtures.http_servers",
     "fixtures.http_service",
     "fixtures.lab_container",

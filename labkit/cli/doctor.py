@@ -17,10 +17,11 @@ import psycopg
 
 from labkit._internal import distribution, paths
 from labkit._internal.number_formatting import GIB, format_gib, format_quantity
+from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit.clusters import private_folders, resource_limits
 from labkit.clusters.providers import startup_checks
-from labkit.clusters.system import binaries, local_ports, server_account
+from labkit.clusters.system import binaries, local_ports, machine, server_account
 from labkit.clusters.system.fallback_folders import FALLBACK_ROOT
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.ha import managers
@@ -192,11 +193,14 @@ def _check_disk() -> DoctorCheckResult:
     folder = paths.data_folder()
     while not folder.exists():
         folder = folder.parent
-    free = psutil.disk_usage(str(folder)).free
-    description = f"{format_gib(free)} free for {paths.data_folder()}"
     if not os.access(folder, os.W_OK):
         remedy = make_env_variable_remedy("LABKIT_DATA", "a writable folder")
         return DoctorCheckResult("disk", "fail", f"{folder} is not writable", [remedy])
+    with OptionalReading() as reading:
+        free = psutil.disk_usage(str(folder)).free
+    if reading.failure:
+        return DoctorCheckResult("disk", "warn", f"the free space cannot be read ({reading.failure})")
+    description = f"{format_gib(free)} free for {paths.data_folder()}"
     if free < 3 * startup_checks.DISK_BYTES_PER_NODE:
         return DoctorCheckResult("disk", "fail", description, startup_checks.DISK_FULL_REMEDIES)
     if free < MIN_DISK_BYTES:
@@ -211,7 +215,10 @@ def _check_permissions() -> DoctorCheckResult:
 
 
 def _check_memory() -> DoctorCheckResult:
-    free = psutil.virtual_memory().available
+    with OptionalReading() as reading:
+        free = psutil.virtual_memory().available
+    if reading.failure:
+        return DoctorCheckResult("memory", "warn", f"the available memory cannot be read ({reading.failure})")
     free = min(free, resource_limits.read_current_limits().memory_bytes or free)
     description = f"{format_gib(free)} available"
     if free < MIN_MEMORY_BYTES:
@@ -230,9 +237,7 @@ def _check_open_files() -> DoctorCheckResult:
 
 
 def _check_cores() -> DoctorCheckResult:
-    count = psutil.cpu_count() or 1
-    if hasattr(os, "sched_getaffinity"):  # macOS lacks it
-        count = len(os.sched_getaffinity(0))
+    count = machine.count_usable_cores()
     if (limit := resource_limits.read_current_limits().cores) and limit < count:
         description = f"{limit:g} of {count} cores are available to you, shared by the load generator and the servers"
         return DoctorCheckResult("cores", "warn" if limit < 2 else "ok", description)

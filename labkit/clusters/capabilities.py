@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NamedTuple, Protocol, Self, runtime_checkable
 
@@ -38,6 +38,7 @@ class ResourceUsage:
         cpu_limit: CPUs that the node may use; all of the machine's if it has no limit.
         read_at_ns: time of the reading, on the monotonic clock; None means just now.
         quota_periods, throttled_periods: the periods of a container's CPU quota in which it ran, and was throttled.
+        failures: the exception's type and text for each field whose reading failed.
     """
 
     cpu_s: float | None = None
@@ -52,6 +53,7 @@ class ResourceUsage:
     read_at_ns: int | None = None
     quota_periods: int | None = None
     throttled_periods: int | None = None
+    failures: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
 
 
 @dataclass(frozen=True)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import importlib.metadata
 import platform
 import subprocess
+from pathlib import Path
 
-import psutil
 import psycopg
 
 from labkit._internal import distribution, paths
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters import resource_limits
-from labkit.clusters.system import external_commands
+from labkit.clusters.system import external_commands, machine
 from labkit.results.sanitize import anonymize_paths as anonymize_paths
 from labkit.results.schema import GitCheckout, Host, UpdatableRunFields
 
@@ -43,9 +44,9 @@ def read_git_commit() -> GitCheckout | None:
 def describe_host() -> Host:
     """Describe the machine, without anything that identifies it."""
     return Host(
-        cores=psutil.cpu_count() or 1,
+        cores=machine.count_cores(),
         cores_given=resource_limits.read_current_limits().cores,
-        memory_bytes=psutil.virtual_memory().total,
+        memory_bytes=machine.read_total_memory_bytes(),
         cpu=_read_cpu_model(),
         os=f"{platform.system()} {platform.release()} {platform.machine()}",
     )
@@ -57,9 +58,7 @@ def collect_run_environment() -> UpdatableRunFields:
 
 
 def _read_cpu_model() -> str:
-    try:
-        with open("/proc/cpuinfo", encoding="utf-8") as file:  # noqa: PTH123  (a fixed path needs no pathlib)
-            names = [line.split(":", 1)[1].strip() for line in file if line.startswith("model name")]
-    except OSError:
-        names = []
+    names: list[str] = []
+    with OptionalReading(), Path("/proc/cpuinfo").open(encoding="utf-8") as file:
+        names = [line.split(":", 1)[1].strip() for line in file if line.startswith("model name")]
     return names[0] if names else platform.processor() or platform.machine()

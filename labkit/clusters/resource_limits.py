@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import psutil
+from labkit._internal.optional_readings import OptionalReading
+from labkit.clusters.system import machine
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 PROC_SELF_CGROUP = Path("/proc/self/cgroup")
@@ -21,9 +22,11 @@ class ResourceLimits:
     cores: float | None
     """The CPU limit; None unless it is below the machine's CPU count."""
     memory_bytes: int
-    """The memory limit, or the machine's total memory if that is lower."""
+    """The memory limit, or the machine's total memory if that is lower; 0 if both are unknown."""
     tasks: int | None
     """The maximum number of processes and threads."""
+    failure: str = ""
+    """The exception's type and text, if the cgroups could not be read."""
 
 
 def read_current_limits() -> ResourceLimits:
@@ -31,25 +34,35 @@ def read_current_limits() -> ResourceLimits:
 
     JupyterHub's variables CPU_LIMIT and MEM_LIMIT count as limits too, even where nothing enforces them.
     """
+    quotas, memory, task_limits = list[float | None](), list[float | None](), list[float | None]()
+    with OptionalReading() as cpu_reading:
+        quotas = _read_cpu_quotas()
+    with OptionalReading() as memory_reading:
+        memory = _read_limit_files("memory", "memory.max", "memory.limit_in_bytes")
+    with OptionalReading() as task_reading:
+        task_limits = _read_limit_files("pids", "pids.max")
+    cores = _pick_strictest_limit(*quotas, _read_jupyterhub_limit("CPU_LIMIT"))
+    memory += [_read_jupyterhub_limit("MEM_LIMIT"), machine.read_total_memory_bytes()]
+    tasks = _pick_strictest_limit(*task_limits)
+    return ResourceLimits(
+        cores=cores if cores and cores < machine.count_cores() else None,
+        memory_bytes=int(_pick_strictest_limit(*memory) or 0),
+        tasks=int(tasks) if tasks else None,
+        failure=cpu_reading.failure or memory_reading.failure or task_reading.failure,
+    )
+
+
+def _read_cpu_quotas() -> list[float | None]:
     quotas = [_read_number(folder / "cpu.max", as_ratio=True) for folder in _iter_cgroup_folders("cpu")]
     quotas += [
         (_read_number(folder / "cpu.cfs_quota_us") or 0) / (_read_number(folder / "cpu.cfs_period_us") or 1)
         for folder in _iter_cgroup_folders("cpu")
     ]
-    cores = _pick_strictest_limit(*quotas, _read_jupyterhub_limit("CPU_LIMIT"))
-    memory = [
-        _read_number(folder / name)
-        for folder in _iter_cgroup_folders("memory")
-        for name in ("memory.max", "memory.limit_in_bytes")
-    ]
-    tasks = _pick_strictest_limit(*(_read_number(folder / "pids.max") for folder in _iter_cgroup_folders("pids")))
-    return ResourceLimits(
-        cores=cores if cores and cores < (psutil.cpu_count() or 1) else None,
-        memory_bytes=int(
-            _pick_strictest_limit(*memory, _read_jupyterhub_limit("MEM_LIMIT"), psutil.virtual_memory().total) or 0
-        ),
-        tasks=int(tasks) if tasks else None,
-    )
+    return quotas
+
+
+def _read_limit_files(controller: str, *names: str) -> list[float | None]:
+    return [_read_number(folder / name) for folder in _iter_cgroup_folders(controller) for name in names]
 
 
 def _iter_cgroup_folders(controller: str) -> Iterator[Path]:

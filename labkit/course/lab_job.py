@@ -17,6 +17,7 @@ import psycopg
 from labkit._internal import files, progress
 from labkit._internal.error_scrolling import scroll_to_error
 from labkit._internal.lab_scrolling import follow_running_lab
+from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.charts.notebook_output import display_outputs
@@ -271,6 +272,6 @@ def _describe_lab(number: int) -> str:
     """Name this execution for the error of a second one: the lab, its notebook if that is known, and the process."""
     notebooks = [os.environ.get("JPY_SESSION_NAME", "")]
     if not progress.is_interactive_notebook():
-        with contextlib.suppress(psutil.Error):  # papermill starts the kernel, and names the output notebook last
+        with OptionalReading():  # papermill starts the kernel, and names the output notebook last
             notebooks = [word for word in psutil.Process(os.getppid()).cmdline() if word.endswith(".ipynb")][-1:]
     return ", ".join(filter(None, [f"lab {number}", *notebooks, f"process {os.getpid()}"]))

@@ -12,12 +12,11 @@ from collections.abc import Mapping, MutableMapping
 from typing import Any, ClassVar, Literal, Self
 from urllib.parse import urlsplit
 
-import psutil
-
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS, Policy
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import OfferedProviderName
+from labkit.clusters.system import machine
 from labkit.course import memory_limit
 from labkit.course.own_stack.capacity import MAX_AUTO_USERS
 from labkit.course.own_stack.discovery.backend_api import ADDED_PARAMETERS
@@ -336,4 +335,4 @@ def _count_cores(provider: str) -> int:
 
         with contextlib.suppress(LabkitError):  # the start of the cluster reports a missing engine
             return Engine().read_capacity().cpus
-    return psutil.cpu_count() or 1
+    return machine.count_cores()

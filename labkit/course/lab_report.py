@@ -95,7 +95,8 @@ def _describe_machine(provider: str) -> dict[str, str]:
 
 
 def _format_size(cores: int, memory_bytes: int) -> str:
-    return f"{format_quantity(cores, 'core')}, {format_gib(memory_bytes)} of memory"
+    size = format_quantity(cores, "core")
+    return f"{size}, {format_gib(memory_bytes)} of memory" if memory_bytes else size
 
 
 def _format_parameter(value: object) -> str:

@@ -17,11 +17,12 @@ from labkit.results.store import Run
 
 
 def warn_about_waiting_commits(run: Run, request: ValidatedLoadTest) -> None:
-    """Print a warning if the load's primary lacks the replicas that synchronous_standby_names asks for."""
+    """Record and print a warning if the load's primary lacks the replicas that synchronous_standby_names asks for."""
     primaries = {node.name for node in run.record.nodes if node.role == "primary"}
     targets = {node.name for target in request.serving.values() for node in target.nodes}
     for name in sorted(primaries & targets):
         if cause := stall_diagnosis.diagnose_waiting_commits(request.cluster.node(name), deadline_s=0):
+            run.update(waiting_commits=cause.reason)
             print_notice(f"Warning: {cause}")
 
 

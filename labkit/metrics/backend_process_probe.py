@@ -15,18 +15,19 @@ from labkit.clusters.system.task_times import read_process_times
 from labkit.errors import ClusterError
 from labkit.metrics.container_probe import ContainerProbe
 from labkit.metrics.node_load_probe import LOAD_SECONDS, LoadCounter
-from labkit.metrics.probe import Probe, Reading
+from labkit.metrics.probe import DescriptiveProbe, Reading
 from labkit.metrics.server_probe import USAGE_METRICS
 from labkit.results.checkers.host_cpu import PROCESS_CPU_SECONDS
 
 
-class BackendProcessProbe(Probe):
+class BackendProcessProbe(DescriptiveProbe):
     """A probe of the CPU time, load and resident memory of the listeners and all their descendants.
 
     Once the listeners have exited, the probe fails until `find_listeners` returns their successors.
     """
 
-    name = ContainerProbe.name  # The analysis takes a failure of this probe to mean that its subject was down.
+    name = ContainerProbe.name  # The analysis takes its `probe_failed` to mean that the backend was down.
+    figure, metrics = "resource usage", (PROCESS_CPU_SECONDS, "memory_bytes", LOAD_SECONDS)
 
     def __init__(
         self, node: str, listeners: Sequence[psutil.Process], find_listeners: Callable[[], Sequence[psutil.Process]]
@@ -46,6 +47,9 @@ class BackendProcessProbe(Probe):
     async def read(self) -> list[Reading]:
         return await asyncio.to_thread(self._read_all)  # Listing the machine's processes must delay no other probe.
 
+    async def is_subject_gone(self, error: Exception) -> bool:
+        return isinstance(error, ClusterError | psutil.NoSuchProcess)
+
     def _read_all(self) -> list[Reading]:
         if not any(map(_is_alive, self._listeners)):
             self._listeners = self._find_listeners()
@@ -54,7 +58,10 @@ class BackendProcessProbe(Probe):
             self._cpu_before_restart_s = self._cpu_s - sum(self._own_cpu_s.get(each, 0) for each in self._list_tree())
         if not (processes := self._list_tree()):
             raise ClusterError("no process listens on the API's port")
-        return [*self._read_usage(processes), *self._read_load(processes)]
+        readings = self._read_usage(processes)
+        with self.tolerate_failure("load", [LOAD_SECONDS]):
+            readings += self._read_load(processes)
+        return readings
 
     def _list_tree(self) -> list[psutil.Process]:
         return list(dict.fromkeys(process for listener in self._listeners for process in list_process_tree(listener)))
@@ -62,7 +69,9 @@ class BackendProcessProbe(Probe):
     def _read_usage(self, processes: Sequence[psutil.Process]) -> list[Reading]:
         own_s, reaped_s, memory_bytes = {}, 0.0, 0
         for process in processes:
-            with contextlib.suppress(psutil.Error), process.oneshot():
+            # A child may belong to another user. Without a listener's figures, however, the sum would be false.
+            ignored = psutil.NoSuchProcess if process in self._listeners else psutil.Error
+            with contextlib.suppress(ignored), process.oneshot():
                 times = process.cpu_times()
                 own_s[process] = times.user + times.system
                 reaped_s += times.children_user + times.children_system

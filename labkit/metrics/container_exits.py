@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from labkit.clusters.operation_events import FailedOperation, collect_failed_operations
 from labkit.clusters.providers.docker.container import ContainerControl
 from labkit.clusters.providers.docker.container_events import ContainerEvent, ContainerEventWatcher
+from labkit.results.schema.events import ReadingFailed
 from labkit.results.schema.run_record import ContainerExit, OutOfMemoryKill
 from labkit.results.store import Run
 
@@ -28,6 +29,8 @@ def record_container_exits(run: Run, controls: Mapping[str, object]) -> Iterator
             yield
         finally:
             events = watcher.stop()
+            if watcher.failure:
+                _record_failed_watch(run, containers, watcher.failure)
             exits = sorted(_find_exits(events, run.epoch_ns), key=lambda each: each.at_ns)
             for failure in failures:
                 exits = [each for each in exits if not _has_caused(failure, each, containers[each.name], run.epoch_ns)]
@@ -35,6 +38,11 @@ def record_container_exits(run: Run, controls: Mapping[str, object]) -> Iterator
                 run.update(container_exits=[*run.record.container_exits, *exits])
             if kills := list(_find_survived_kills(events, run.epoch_ns)):
                 run.update(out_of_memory_kills=[*run.record.out_of_memory_kills, *kills])
+
+
+def _record_failed_watch(run: Run, names: Iterable[str], reason: str) -> None:
+    for name in names:
+        run.record_event(ReadingFailed(node=name, figure="Docker events", reason=reason))
 
 
 def _find_survived_kills(events: Sequence[ContainerEvent], epoch_ns: int) -> Iterator[OutOfMemoryKill]:

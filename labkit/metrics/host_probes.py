@@ -15,11 +15,12 @@ from typing import Any
 
 import psutil
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.capabilities import CpuTimes, KernelReader, SupportsSeparateKernel
 from labkit.clusters.node import Node
 from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
-from labkit.metrics.probe import Probe, Reading
+from labkit.metrics.probe import DescriptiveProbe, Reading
 from labkit.results.checkers.host_cpu import (
     BUSY,
     HOST,
@@ -36,6 +37,9 @@ NO_CPU_ACCOUNTING = (
     "this system has no CPU accounting: the CPU time of other programs and the hypervisor's steal time are unknown"
 )
 _LOAD_AVERAGES = ("load1", "load5", "load15")
+_CPU_METRICS = ("cpu_percent", BUSY, IDLE, STOLEN)
+_MEMORY_METRICS = ("memory_used_bytes", "memory_available_bytes", "cached_bytes")
+_NETWORK_METRICS = ("received_bytes_total", "sent_bytes_total")
 
 
 def _read_cpu_times() -> CpuTimes:
@@ -48,20 +52,25 @@ def _read_cpu_times() -> CpuTimes:
     return CpuTimes(*(sum(getattr(core, state, 0.0) for core in cores) for state in CpuTimes._fields))
 
 
-class HostProbe(Probe):
+def _has_cpu_accounting() -> bool:
+    with OptionalReading():
+        return procfs.HAS_PROCFS and sum(psutil.cpu_times()) > 0
+    return True  # The samples report the failure, and a later one may succeed.
+
+
+class HostProbe(DescriptiveProbe):
     """A probe of the whole machine: load averages, total CPU, memory and network traffic.
 
     Network traffic includes the loopback interface, through which a local cluster is reached.
     """
 
     node, name = "host", "host"
+    figure, metrics = "load average and CPU use", (*_LOAD_AVERAGES, "runnable", *_CPU_METRICS)
 
     def __init__(self) -> None:
-        self.has_cpu_accounting = procfs.HAS_PROCFS and sum(psutil.cpu_times()) > 0
+        self.has_cpu_accounting = _has_cpu_accounting()
         """Whether the kernel provides CPU accounting. Some sandboxes report only zeros."""
         self.not_measured: dict[str, str] = {}
-        if not hasattr(psutil.virtual_memory(), "cached"):
-            self.not_measured["cached_bytes"] = "this operating system does not report its page cache"
         if not procfs.HAS_PROCFS:
             self.not_measured["runnable"] = "this operating system does not report its runnable tasks"
         if not self.has_cpu_accounting:
@@ -73,26 +82,37 @@ class HostProbe(Probe):
         self._cpu_before = None
 
     async def read(self) -> list[Reading]:
-        load = await self._read_load_and_cpu()
-        memory = psutil.virtual_memory()
-        # psutil's correction for overflows is shared by all threads, and takes two samplers' readings for an overflow.
-        network = psutil.net_io_counters(nowrap=False)
-        values = {
-            **load,
-            "memory_used_bytes": memory.used,
-            "memory_available_bytes": memory.available,
-            "received_bytes_total": network.bytes_recv,
-            "sent_bytes_total": network.bytes_sent,
-        }
-        if "cached_bytes" not in self.not_measured:
-            values["cached_bytes"] = memory.cached  # type: ignore[attr-defined, unused-ignore]  # not on macOS
+        values: dict[str, float] = {}
+        with self.tolerate_failure(self.figure, self.metrics):
+            values |= await self._read_load_and_cpu()
+        with self.tolerate_failure("memory use", _MEMORY_METRICS):
+            values |= self._read_memory()
+        with self.tolerate_failure("network traffic", _NETWORK_METRICS):
+            # All threads share psutil's correction for overflows, which takes two samplers' readings for an overflow.
+            network = psutil.net_io_counters(nowrap=False)
+            values |= {"received_bytes_total": network.bytes_recv, "sent_bytes_total": network.bytes_sent}
         return [(self.node, metric, float(value)) for metric, value in values.items()]
 
+    def _read_memory(self) -> dict[str, float]:
+        memory = psutil.virtual_memory()
+        values: dict[str, float] = {"memory_used_bytes": memory.used, "memory_available_bytes": memory.available}
+        if hasattr(memory, "cached"):
+            values["cached_bytes"] = memory.cached
+        else:
+            self.not_measured["cached_bytes"] = "this operating system does not report its page cache"
+        return values
+
     async def _read_load_and_cpu(self) -> dict[str, float]:
-        values: dict[str, float] = dict(zip(_LOAD_AVERAGES, psutil.getloadavg(), strict=True))
+        values: dict[str, float] = {}
+        with self.tolerate_failure("load average", _LOAD_AVERAGES):
+            values.update(zip(_LOAD_AVERAGES, psutil.getloadavg(), strict=True))
         if procfs.HAS_PROCFS:
-            values["runnable"] = procfs.count_runnable_tasks()
-        return values | self._compute_cpu_metrics(_read_cpu_times())
+            with self.tolerate_failure("runnable tasks", ["runnable"]):
+                values["runnable"] = procfs.count_runnable_tasks()
+        with self.tolerate_failure("CPU use", _CPU_METRICS):
+            return values | self._compute_cpu_metrics(_read_cpu_times())
+        self.reset_cpu_percent_baseline()
+        return values
 
     def _compute_cpu_metrics(self, times: Any) -> dict[str, float]:
         """Return the host's CPU time counters, and `cpu_percent` since the previous reading if there was one."""
@@ -113,18 +133,17 @@ class HostProbe(Probe):
 class VirtualMachineProbe(HostProbe):
     """A HostProbe that takes the load averages and CPU use from the virtual machine in which the servers run."""
 
-    _KERNEL_METRICS = (*_LOAD_AVERAGES, "runnable", "cpu_percent", BUSY, IDLE, STOLEN)
-
     def __init__(self, kernel: KernelReader) -> None:
         super().__init__()
         self._kernel, self.has_cpu_accounting = kernel, True
         self._thread = ThreadPoolExecutor(1, "labkit-kernel-probe")
-        for metric in self._KERNEL_METRICS:
+        for metric in self.metrics:
             self.not_measured.pop(metric, None)
-        try:
-            kernel.read_load()  # the first reading starts a container, which may take longer than a tick
-        except ClusterError as error:
-            self.not_measured |= dict.fromkeys(self._KERNEL_METRICS, error.reason)
+        with OptionalReading():  # The samples report any other failure.
+            try:
+                kernel.read_load()  # the first reading starts a container, which may take longer than a tick
+            except ClusterError as error:
+                self.not_measured |= dict.fromkeys(self.metrics, error.reason)
 
     async def _read_load_and_cpu(self) -> dict[str, float]:
         try:
@@ -145,12 +164,12 @@ def find_separate_kernel(nodes: Sequence[Node]) -> KernelReader | None:
     """Return a reader of the nodes' kernel if they are containers in a virtual machine that labkit is outside of."""
     for node in nodes:
         if isinstance(node.control, SupportsSeparateKernel):
-            with contextlib.suppress(ClusterError):  # this node's container has been removed
+            with OptionalReading():  # this node's container may have been removed
                 return node.control.find_separate_kernel()
     return None
 
 
-class CpuSpeedProbe(Probe):
+class CpuSpeedProbe(DescriptiveProbe):
     """A probe of CPU speed, which measures the CPU time of a small, fixed computation.
 
     No kernel counter shows the CPU's effective speed. If another virtual machine uses the sibling hyperthread, or the
@@ -158,6 +177,7 @@ class CpuSpeedProbe(Probe):
     """
 
     node, name = HOST, "speed"
+    figure, metrics = "CPU speed", (SPEED_UNITS, SPEED_CPU)
     _WORK = range(2_000)  # The computation takes about 0.1 ms.
     _TRIES = 2  # Time the computation twice and keep the faster time, in case one try was interrupted.
 
@@ -176,7 +196,7 @@ class CpuSpeedProbe(Probe):
         return time.thread_time_ns() - begun_ns
 
 
-class ProcessProbe(Probe):
+class ProcessProbe(DescriptiveProbe):
     """A probe of the total CPU time and resident memory of a group of processes and their children.
 
     The caller may add to `pids` later. The CPU time of a process that has exited stays in the total while any process
@@ -184,6 +204,7 @@ class ProcessProbe(Probe):
     """
 
     name = "processes"
+    figure, metrics = "resource usage", (PROCESS_CPU_SECONDS, "memory_bytes")
 
     def __init__(self, node: str, pids: Sequence[int]) -> None:
         self.node, self._pids = node, pids
@@ -213,6 +234,11 @@ class ProcessProbe(Probe):
             (self.node, "memory_bytes", float(sum(memory_bytes))),
         ]
 
+    async def is_subject_gone(self, error: Exception) -> bool:
+        if isinstance(error, FileNotFoundError):
+            return not all(map(psutil.pid_exists, self._pids))
+        return await super().is_subject_gone(error)
+
     def _read_process_usage(self, pid: int) -> tuple[float, int]:
         """Return the CPU seconds of a process and its reaped children, and its resident memory."""
         process = self._processes.get(pid) or psutil.Process(pid)
@@ -223,10 +249,11 @@ class ProcessProbe(Probe):
             return times.user + times.system + reaped_s, process.memory_info().rss
 
 
-class LabkitCpuProbe(Probe):
+class LabkitCpuProbe(DescriptiveProbe):
     """A probe of the CPU time of this process and its children, excluding PostgreSQL and the processes in `others`."""
 
     node, name = LAB, "lab"
+    figure, metrics = "CPU use", (PROCESS_CPU_SECONDS,)
 
     def __init__(self, others: Sequence[Sequence[int]]) -> None:
         self._excluded_pids = others
@@ -253,11 +280,11 @@ class LabkitCpuProbe(Probe):
                     continue
                 ticks_by_pid[pid] = procfs.sum_own_cpu_ticks(fields)
                 self._collect_cpu_ticks(procfs.list_children(pid), others, ticks_by_pid)
-            except (OSError, psutil.NoSuchProcess):  # the process has exited meanwhile
+            except (*procfs.GONE_OR_HIDDEN, psutil.NoSuchProcess):  # the process has exited meanwhile
                 continue
 
 
-class KernelThreadProbe(Probe):
+class KernelThreadProbe(DescriptiveProbe):
     """A probe of the CPU time of kernel threads: the cost of disk and network I/O that no process is charged for.
 
     There are about sixty such threads on two cores, and over a thousand on a large machine. To keep its own cost below
@@ -265,6 +292,7 @@ class KernelThreadProbe(Probe):
     """
 
     node, name = KERNEL, "kernel threads"
+    figure, metrics = "CPU use", (PROCESS_CPU_SECONDS,)
     _KTHREADD_PID = 2  # kthreadd is the parent of all other kernel threads.
     _MAX_CPU_SHARE = 0.02
 
@@ -276,16 +304,15 @@ class KernelThreadProbe(Probe):
     @classmethod
     def is_available(cls) -> bool:
         """Return whether kernel threads are visible. They are hidden inside a container, and without /proc."""
-        try:
+        with OptionalReading():
             return procfs.HAS_PROCFS and procfs.read_stat(cls._KTHREADD_PID)[0] == "kthreadd"
-        except OSError:
-            return False
+        return False
 
     async def read(self) -> list[Reading]:
         if (begun_s := time.monotonic()) >= self._due_s:
             ticks_by_pid: dict[int, int] = {}
             for pid in [self._KTHREADD_PID, *procfs.list_children(self._KTHREADD_PID)]:
-                with contextlib.suppress(OSError):  # the thread has exited meanwhile
+                with contextlib.suppress(*procfs.GONE_OR_HIDDEN):  # the thread has exited meanwhile
                     ticks_by_pid[pid] = procfs.sum_own_cpu_ticks(procfs.read_stat(pid)[1])
             if self._due_s:
                 self._total += sum(max(ticks - self._ticks.get(pid, 0), 0) for pid, ticks in ticks_by_pid.items())
@@ -311,12 +338,11 @@ def find_docker_proxies(ports: Collection[int]) -> list[int]:
 
 
 def is_local_host(host: str) -> bool:
-    """Return whether a host name or address belongs to this machine. An unresolvable name counts as local."""
+    """Return whether a host name or address belongs to this machine. If that is unknown, it counts as local."""
     if not host or host.startswith(("/", "@")):
         return True
-    try:
+    with OptionalReading():
         resolved = {str(info[4][0]).partition("%")[0] for info in socket.getaddrinfo(host, None)}
-    except OSError:
-        return True
-    local = {address.address.partition("%")[0] for addresses in psutil.net_if_addrs().values() for address in addresses}
-    return any(address in local or ipaddress.ip_address(address).is_loopback for address in resolved)
+        local = {each.address.partition("%")[0] for addresses in psutil.net_if_addrs().values() for each in addresses}
+        return any(address in local or ipaddress.ip_address(address).is_loopback for address in resolved)
+    return True

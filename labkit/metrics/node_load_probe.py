@@ -7,14 +7,14 @@ it does not lag, and leaves out tasks that wait for the disk.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from labkit.clusters.capabilities import SupportsTaskTimes, TaskReader
 from labkit.clusters.system import procfs
 from labkit.clusters.system.task_times import ProcessTimes, TaskTimes
 from labkit.errors import ClusterError
-from labkit.metrics.probe import Probe, Reading, TimestampedReadings
+from labkit.metrics.probe import DescriptiveProbe, Reading, TimestampedReadings
 from labkit.results.checkers.host_cpu import HOST
 
 LOAD_SECONDS = "load_seconds_total"
@@ -61,13 +61,14 @@ def _compute_increase(before: TaskTimes | None, now: TaskTimes, elapsed_s: float
     return TaskTimes(min(now.run_s, elapsed_s), min(now.wait_s, elapsed_s))
 
 
-class NodeLoadProbe(Probe):
+class NodeLoadProbe(DescriptiveProbe):
     """A probe of `load_seconds_total` for all nodes and containers, whose controllers are given by name.
 
     A node that is down has no reading. `reasons` explains, for each node, why it would have no reading at all.
     """
 
     node, name = HOST, "node load"
+    figure, metrics = "load", (LOAD_SECONDS,)
 
     def __init__(self, controls: Mapping[str, object]) -> None:
         measurable = {name: control for name, control in controls.items() if isinstance(control, SupportsTaskTimes)}
@@ -75,11 +76,19 @@ class NodeLoadProbe(Probe):
         self._counters = {name: LoadCounter() for name in measurable}
         self._thread = ThreadPoolExecutor(1, "labkit-node-load-probe")
         self._reader: TaskReader | None = None
-        try:
-            if measurable:
-                self._reader = next(iter(measurable.values())).open_task_reader(measurable)
-        except ClusterError as error:
-            self.reasons |= dict.fromkeys(measurable, error.reason)
+        with self.tolerate_failure(self.figure, self.metrics):
+            try:
+                if measurable:
+                    self._reader = next(iter(measurable.values())).open_task_reader(measurable)
+            except ClusterError as error:
+                self.reasons |= dict.fromkeys(measurable, error.reason)
+
+    def list_subjects(self) -> list[str]:
+        return list(self._counters)
+
+    def add_failure(self, figure: str, metrics: Collection[str], reason: str) -> None:
+        super().add_failure(figure, metrics, reason)
+        self.reasons |= dict.fromkeys(self._counters, reason)
 
     async def read(self) -> list[Reading]:
         if self._reader is None:

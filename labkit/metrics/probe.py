@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+import psutil
+
+from labkit._internal.optional_readings import OptionalReading
+from labkit.results.schema.events import ReadingFailed
 
 Reading = tuple[str, str, float]
 """One sampled value, as (node name, metric name, value)."""
@@ -35,3 +41,50 @@ class Probe(ABC):
 
     def close(self) -> None:  # noqa: B027  most probes have nothing to close
         """Release all resources immediately, even during a read."""
+
+
+class DescriptiveProbe(Probe):
+    """A probe that only describes the machine, a process or a container, and so may fail with any exception.
+
+    `figure` says in words what is missing if `read` fails, and `metrics` names the same in the samples.
+    """
+
+    figure: str
+    metrics: Collection[str]
+    _failures: tuple[ReadingFailed, ...] = ()
+
+    async def read_or_record_failure(self) -> list[Reading] | Exception:
+        """Return the readings, which are empty after a failure. Return the error if the subject is not running."""
+        with self.tolerate_failure(self.figure, self.metrics):
+            try:
+                return await self.read()
+            except Exception as error:
+                if await self.is_subject_gone(error):
+                    return error
+                raise
+        return []
+
+    async def is_subject_gone(self, error: Exception) -> bool:
+        """Return whether an error of `read` means that the process or container is not running."""
+        return isinstance(error, psutil.NoSuchProcess | ProcessLookupError)
+
+    @contextlib.contextmanager
+    def tolerate_failure(self, figure: str, metrics: Collection[str]) -> Iterator[None]:
+        """Guard one of the probe's readings, so that its failure costs only `figure`."""
+        with OptionalReading() as reading:
+            yield
+        if reading.failure:
+            self.add_failure(figure, metrics, reading.failure)
+
+    def add_failure(self, figure: str, metrics: Collection[str], reason: str) -> None:
+        for node in self.list_subjects():
+            self._failures += (ReadingFailed(node=node, figure=figure, metrics=tuple(metrics), reason=reason),)
+
+    def list_subjects(self) -> list[str]:
+        """List the names under which the probe's readings appear."""
+        return [self.node]
+
+    def pop_failures(self) -> tuple[ReadingFailed, ...]:
+        """Return the failures since the last call."""
+        failures, self._failures = self._failures, ()
+        return failures

@@ -22,8 +22,11 @@ from typing import Self
 import psutil
 import psycopg
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.capabilities import SupportsUsageMetrics
 from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.system import machine, procfs
 from labkit.errors import ClusterError
 from labkit.metrics.backend_process_probe import BackendProcessProbe
 from labkit.metrics.container_probe import ContainerProbe
@@ -41,7 +44,9 @@ from labkit.metrics.host_probes import (
 )
 from labkit.metrics.lag_tracker import InitialLag, LagTracker
 from labkit.metrics.node_load_probe import LOAD_SECONDS, NodeLoadProbe
-from labkit.metrics.probe import Probe, Reading, TimestampedReadings
+from labkit.metrics.probe import DescriptiveProbe, Probe, Reading, TimestampedReadings
+from labkit.metrics.probe_watchdog import ExcusedTimeout, ProbeWatchdog
+from labkit.metrics.reading_failures import ReadingFailureLog
 from labkit.metrics.server_probe import (
     LAG_METRICS,
     DiskUsageProbe,
@@ -52,7 +57,7 @@ from labkit.metrics.server_probe import (
 from labkit.metrics.setting_changes import SettingChangeLog
 from labkit.results.checkers.host_cpu import COUNTERS, LOCAL_PROCESSES, PROCESS_CPU_SECONDS, CpuCounters
 from labkit.results.schema import Event, SamplerOverhead
-from labkit.results.schema.events import ProbeFailed, ProbeRecovered, SamplerFailed
+from labkit.results.schema.events import ProbeFailed, ProbeLate, ProbeRecovered, ReadingFailed, SamplerFailed
 from labkit.results.store import Run
 
 # Sample disk usage rarely: scanning a data directory of 1300 files takes 5 ms, longer than all other probes together.
@@ -149,7 +154,9 @@ class Sampler:
     A sample is due every `interval_s`. One that cannot be taken in time is skipped and counted. `align_to_block`
     schedules samples at the start and end of a block, so that even a short block has the two samples needed to compute
     a counter's rate. A probe that fails records no values and logs one `probe_failed` event (node, probe, reason). It
-    is retried at every tick, and logs `probe_recovered` when it succeeds.
+    is retried at every tick, and logs `probe_recovered` when it succeeds. A DescriptiveProbe does so only if its
+    subject is not running. Any other failure of it logs one `reading_failed` event. A timeout that the
+    ProbeWatchdog excuses logs `probe_late`.
 
     With `cpu_only`, the servers are not queried and nothing is written: only the CPU counters are kept, in memory.
 
@@ -176,10 +183,11 @@ class Sampler:
         self._unmeasurable: dict[str, dict[str, str]] = {}
         self._sampled: set[tuple[str, str]] = set()  # (node, metric)
         self.setting_log = SettingChangeLog(run)
+        self._reading_failures = ReadingFailureLog(run)
         groups = dict(pids or {})
         kernel = find_separate_kernel(nodes)
         self._host = host = VirtualMachineProbe(kernel) if kernel else HostProbe()
-        self._cores = kernel.cores if kernel else psutil.cpu_count() or 1
+        self._cores = kernel.cores if kernel else machine.count_cores()
         backends = _list_backend_pids(probes)
         self._outside = {*LOCAL_PROCESSES, *backends, *groups} if kernel else set()
         if kernel and run.record.host:
@@ -189,7 +197,7 @@ class Sampler:
         if host.has_cpu_accounting and not kernel:
             self._every_tick.append(LabkitCpuProbe([*groups.values(), *backends.values()]))
             self._every_tick += [KernelThreadProbe()] if KernelThreadProbe.is_available() else []
-        if proxies := find_docker_proxies({*(node.port for node in nodes), *published_ports}):
+        if proxies := self._find_docker_proxies(nodes, published_ports):
             self._every_tick.append(ProcessProbe(DOCKER_PROXY, proxies))
         self._has_hidden_forwarder = not proxies and _uses_published_ports(run, nodes, published_ports)
         # Note whether a server runs on this machine but cannot be measured. Its CPU time would otherwise be mistaken
@@ -204,6 +212,8 @@ class Sampler:
         self._every_tick += [self._node_load, *probes]
         self._in_flight: dict[Probe, tuple[float, asyncio.Task[_ProbeResult]]] = {}
         self._failing: set[Probe] = set()
+        self._late: set[Probe] = set()
+        self._watchdog = ProbeWatchdog()
         self._buffer: list[tuple[int, Reading]] = []
         self._counters: dict[tuple[str, str], tuple[array[int], array[float]]] = {}
         self._counters_lock = threading.Lock()
@@ -217,6 +227,15 @@ class Sampler:
         self._ending = False
         self._sample_requests: list[threading.Event] = []
         self._thread = threading.Thread(target=self._run_loop, name="labkit-sampler", daemon=True)
+
+    def _find_docker_proxies(self, nodes: Sequence[Node], published_ports: Collection[int]) -> list[int]:
+        ports = {*(node.port for node in nodes if not isinstance(node.control, EmbeddedServer)), *published_ports}
+        if ports and procfs.HAS_PROCFS:  # docker-proxy runs only on Linux
+            with OptionalReading() as search:
+                return find_docker_proxies(ports)
+            failure = ReadingFailed(node=DOCKER_PROXY, figure=ProcessProbe.figure, reason=search.failure)
+            self._reading_failures.add_failures([failure])
+        return []
 
     def _add_node_probes(self, nodes: Sequence[Node]) -> None:
         for node in nodes:
@@ -271,12 +290,13 @@ class Sampler:
         """Return the CPU time counters of the host, the servers and labkit's processes, as sampled so far."""
         with self._counters_lock:
             counters = {key: (list(times), list(values)) for key, (times, values) in self._counters.items()}
-            late = set(self._delayed_nodes)
+            late, gaps_ns = set(self._delayed_nodes), self._reading_failures.list_cpu_gaps_ns()
         return CpuCounters(
             counters,
             self._cores,
             blind=self._has_unmeasured_servers,
             late=late,
+            gaps_ns=gaps_ns,
             outside=self._outside,
             hidden_forwarder=self._has_hidden_forwarder,
         )
@@ -408,6 +428,7 @@ class Sampler:
             task for probe, (_, task) in self._in_flight.items() if waits_for_all or probe not in self._disk_probes
         ]
         timeout_s = PROBE_TIMEOUT_S if waits_for_all else min(PROBE_TIMEOUT_S, 0.8 * self.interval_s)
+        await asyncio.sleep(0)  # Start the readings first, so that their timeouts have expired when this wait ends.
         await asyncio.wait(awaited, timeout=timeout_s)
         for probe, (started_at, task) in list(self._in_flight.items()):
             if task.done():
@@ -415,7 +436,7 @@ class Sampler:
                 self._store_result(probe, *task.result())
             elif time.monotonic() - started_at >= PROBE_TIMEOUT_S:
                 # Do not reword this message: analysis/frames/node_outages.py searches stored runs for it.
-                self._report_failure(probe, f"no answer within {PROBE_TIMEOUT_S:g} s")
+                self._report_timeout(probe, f"no answer within {PROBE_TIMEOUT_S:g} s")
         sampled_s, lags = self._lags.finish_tick()
         self._buffer += [(round(sampled_s * 1e9) - self._run.epoch_ns, reading) for reading in lags]
         self._sampled.update((node, metric) for node, metric, _ in lags)
@@ -424,7 +445,9 @@ class Sampler:
 
     async def _read_probe(self, probe: Probe) -> _ProbeResult:
         try:
-            readings = await probe.read()
+            with self._watchdog.watch(probe, PROBE_TIMEOUT_S):
+                read = probe.read_or_record_failure if isinstance(probe, DescriptiveProbe) else probe.read
+                readings = await read()
         except _PROBE_ERRORS as error:
             return self._run.now_ns(), error
         if not isinstance(readings, TimestampedReadings):
@@ -435,14 +458,14 @@ class Sampler:
         return readings.at_ns - self._run.epoch_ns, readings
 
     def _store_result(self, probe: Probe, t_ns: int, result: list[Reading] | Exception) -> None:
+        if isinstance(probe, DescriptiveProbe):
+            with self._counters_lock:
+                self._reading_failures.add_failures(probe.pop_failures())
         if isinstance(result, Exception):
-            # Omit the server log lines that a ClusterError includes: the log file is kept anyway.
-            reason = result.reason if isinstance(result, ClusterError) else str(result).strip()
-            self._report_failure(probe, reason or type(result).__name__)
+            self._report_error(probe, result)
             return
-        if probe in self._failing:
-            self._failing.remove(probe)
-            self._record_event(ProbeRecovered(node=probe.node, probe=probe.name))
+        self._late.discard(probe)
+        self._report_recovery(probe)
         if not self._cpu_only:
             for node, metric, _ in result if isinstance(result, TimestampedReadings) else ():
                 if metric in ("read_bytes_total", "written_bytes_total") and (node, metric) not in self._sampled:
@@ -457,6 +480,34 @@ class Sampler:
                     times, values = self._counters.setdefault((node, metric), (array("q"), array("d")))
                     times.append(t_ns)
                     values.append(value)
+                    self._reading_failures.add_counter_reading(node, metric, t_ns)
+
+    def _report_error(self, probe: Probe, error: Exception) -> None:
+        # Omit the server log lines that a ClusterError includes: the log file is kept anyway.
+        reason = error.reason if isinstance(error, ClusterError) else str(error).strip()
+        if isinstance(error, ExcusedTimeout):
+            self._report_timeout(probe, reason)
+        else:
+            self._report_failure(probe, reason or type(error).__name__)
+
+    def _report_timeout(self, probe: Probe, reason: str) -> None:
+        """Report a failure if the probe's source is unresponsive, and otherwise a late reading.
+
+        A container's statistics come from Docker, so their timeout says nothing about the container.
+        """
+        if self._watchdog.has_timed_out(probe, PROBE_TIMEOUT_S) and not isinstance(probe, ContainerProbe):
+            self._report_failure(probe, reason)
+            return
+        if self._watchdog.has_response(probe):
+            self._report_recovery(probe)
+        if probe not in self._late | self._failing:
+            self._late.add(probe)
+            self._record_event(ProbeLate(node=probe.node, probe=probe.name, reason=reason))
+
+    def _report_recovery(self, probe: Probe) -> None:
+        if probe in self._failing:
+            self._failing.remove(probe)
+            self._record_event(ProbeRecovered(node=probe.node, probe=probe.name))
 
     def _report_failure(self, probe: Probe, reason: str) -> None:
         if probe not in self._failing:

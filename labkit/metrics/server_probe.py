@@ -12,18 +12,20 @@ import functools
 import math
 import time
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from typing import Any, cast
 
 import psycopg
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters import sql, subscriptions
-from labkit.clusters.capabilities import SupportsOnDemandUsageMetrics, SupportsUsageMetrics
+from labkit.clusters.capabilities import NodeControl, SupportsOnDemandUsageMetrics, SupportsUsageMetrics
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.replica_lag import match_replication_rows
 from labkit.clusters.system import procfs
+from labkit.errors import ClusterError
 from labkit.metrics.lag_tracker import LagTracker, PrimarySample, ReplicaFeedback, ReplicationState
-from labkit.metrics.probe import Probe, Reading, TimestampedReadings
+from labkit.metrics.probe import DescriptiveProbe, Probe, Reading, TimestampedReadings
 from labkit.metrics.read_activity import READ_ACTIVITY_QUERY, ReadActivity
 from labkit.results.checkers.server_settings import DECISIVE_SETTINGS
 from labkit.results.schema.answer import STALE_LAG_S
@@ -60,6 +62,7 @@ FROM clients"""
 _SET_TIMEOUT = """
 SELECT set_config(name, least(nullif(setting::int, 0), 2000)::text, false) FROM pg_settings
 WHERE name = 'statement_timeout'"""
+_PING_CONNECT_TIMEOUT_S = 10
 _WAL_SIZE_QUERY = "SELECT count(*), coalesce(sum(size), 0)::float8 FROM pg_ls_waldir()"
 # pg_ls_waldir() calls stat() on every file, a few µs each. List a pg_wal of thousands of files less often.
 _WAL_SIZE_PAUSE_PER_FILE_S = 0.001
@@ -87,19 +90,29 @@ _PERIOD_METRICS = {"quota_periods": "quota_periods_total", "throttled_periods": 
 """Only a container with a CPU quota has these counters, so their absence needs no reason."""
 DISK_METRICS = ("data_directory_bytes",)
 LAG_METRICS = ("lag_bytes", "lag_s")
+_FIGURES_OF_FIELDS = {"memory_bytes": "memory use", "read_bytes": "disk reads", "written_bytes": "disk writes"}
 
 
-class ResourceUsageProbe(Probe):
+class ResourceUsageProbe(DescriptiveProbe):
     """A probe of a node's CPU, memory, storage and network use. Unmeasurable metrics are absent, never zero."""
 
     name = "usage"
+    figure, metrics = "resource usage", tuple(USAGE_METRICS.values())
 
     def __init__(self, node: str, control: SupportsUsageMetrics, *, fresh: bool = False) -> None:
         self.node, self._control = node, control
         self._on_demand = control if fresh and isinstance(control, SupportsOnDemandUsageMetrics) else None
-        self.not_measured = {
-            USAGE_METRICS.get(name, name): reason for name, reason in control.unmeasured_metrics.items()
-        }
+        with OptionalReading():  # The samples report the failure.
+            self.not_measured = {
+                USAGE_METRICS.get(name, name): reason for name, reason in control.unmeasured_metrics.items()
+            }
+
+    async def is_subject_gone(self, error: Exception) -> bool:
+        if not isinstance(error, ClusterError):
+            return False
+        if error.__cause__ is None:  # the controller's own finding, rather than an error of the Docker engine
+            return True
+        return not await asyncio.to_thread(cast(NodeControl, self._control).running)
 
     async def read(self) -> list[Reading]:
         if self._on_demand is not None:
@@ -107,15 +120,19 @@ class ResourceUsageProbe(Probe):
             usage = await asyncio.to_thread(self._on_demand.read_fresh_resource_usage)
         else:
             usage = self._control.read_resource_usage()
+        for name, reason in usage.failures.items():
+            if USAGE_METRICS[name] not in self.not_measured:
+                self.add_failure(_FIGURES_OF_FIELDS[name], [USAGE_METRICS[name]], reason)
         values = ((metric, getattr(usage, name)) for name, metric in (USAGE_METRICS | _PERIOD_METRICS).items())
         readings: list[Reading] = [(self.node, metric, float(value)) for metric, value in values if value is not None]
         return readings if usage.read_at_ns is None else TimestampedReadings(readings, usage.read_at_ns)
 
 
-class DiskUsageProbe(Probe):
+class DiskUsageProbe(DescriptiveProbe):
     """A probe of the size of a node's data directory, including pg_wal."""
 
     name = "disk"
+    figure, metrics = "disk space", DISK_METRICS
 
     def __init__(self, node: str, control: SupportsUsageMetrics) -> None:
         self.node, self._control = node, control
@@ -124,6 +141,9 @@ class DiskUsageProbe(Probe):
         # For a container this starts a process inside it, which must not block the other probes.
         sizes = await asyncio.to_thread(self._control.disk_usage)
         return [(self.node, metric, float(value)) for metric, value in sizes.items() if metric in DISK_METRICS]
+
+    async def is_subject_gone(self, error: Exception) -> bool:
+        return isinstance(error, ClusterError)  # `du` cannot run in a container that is stopped or paused
 
 
 def explain_unmeasurable_metrics(node: Node) -> dict[str, str]:
@@ -177,6 +197,7 @@ class ServerStatisticsProbe(Probe):
         )
         self._conninfo = self._build_conninfo()
         self._connection: psycopg.AsyncConnection[Any] | None = None
+        self._ping_connections: set[psycopg.AsyncConnection[Any]] = set()
         self._wal_bytes: float | None = None
         self._wal_size_due_s = 0.0
         self._read_activity: ReadActivity | None = None  # from the previous sample, if the replica was stale then
@@ -214,6 +235,21 @@ class ServerStatisticsProbe(Probe):
             return readings + await self._read_staleness(is_streaming=bool(is_streaming))
         sample = PrimarySample(sampled_s, written_lsn, flushed_lsn, int(timeline, 16), replay_lsn)
         return readings + self._lags.record_primary(self.node, sample, state, [n.name for n in self._list_members()])
+
+    async def ping(self) -> bool:
+        """Return whether the server runs a query on a new connection. A mere login may reach only a pooler."""
+        try:
+            conninfo = await asyncio.to_thread(self._build_conninfo, connect_timeout=_PING_CONNECT_TIMEOUT_S)
+            connection = await psycopg.AsyncConnection.connect(conninfo, autocommit=True)
+            self._ping_connections.add(connection)
+            try:
+                await connection.execute("SELECT")
+            finally:
+                self._ping_connections.remove(connection)
+                connection.pgconn.finish()
+        except (ClusterError, psycopg.Error, OSError):
+            return False
+        return True
 
     async def _read_staleness(self, *, is_streaming: bool) -> list[Reading]:
         """Return whether the replica streams, and whether it has served reads while stale since the previous sample."""
@@ -290,7 +326,7 @@ class ServerStatisticsProbe(Probe):
             return await (await connection.execute(_QUERY)).fetchone()
         except psycopg.Error:
             self._lags.record_failure(self.node)
-            self.close()
+            self._disconnect()
             raise
 
     async def _refresh_wal_size(self, connection: psycopg.AsyncConnection[Any]) -> None:
@@ -311,6 +347,11 @@ class ServerStatisticsProbe(Probe):
             self.not_measured = {**self.not_measured, "pg_wal_bytes": reason}
 
     def close(self) -> None:
+        self._disconnect()
+        for connection in self._ping_connections:
+            connection.pgconn.finish()
+
+    def _disconnect(self) -> None:
         if self._connection is not None:
             # AsyncConnection.close() would have to be awaited in the event loop. finish() also aborts a read that is
             # waiting for an unresponsive server.

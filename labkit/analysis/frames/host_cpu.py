@@ -22,6 +22,7 @@ from labkit.results.checkers.host_cpu import (
     compute_average_usage,
 )
 from labkit.results.schema import IMPORTED, SEPARATE_TURNS, Block, HostCpu, LoadBlock
+from labkit.results.schema.events import ReadingFailed
 from labkit.results.store import Run
 
 MIN_STEADY_SPEED = 0.8
@@ -32,7 +33,8 @@ _CPU_FIELDS = ("cores", "generator", "lab", "kernel", "others", "idle", "stolen"
 def host_cpu(run: Run) -> pd.DataFrame:
     """Return the host's CPU usage, one row per block in execution order.
 
-    Includes the short extra rounds that change one setting to find the bottleneck. Omits blocks without CPU data.
+    Includes the short extra rounds that change one setting to find the bottleneck. Omits blocks without CPU data,
+    unless a reading failed: their values are then NaN.
 
     - block (int). cell (str): the combination of settings that the block measured.
     - round (int); workload, arm (str): for load blocks only, like the next two columns.
@@ -47,15 +49,28 @@ def host_cpu(run: Run) -> pd.DataFrame:
     - disturbed (bool or None): whether others and stolen together exceeded 10 % of the cores.
     """
     usage_by_block = cpu_usage_by_block(run)
-    rows = []
+    unread, rows = build_unread_cpu_usage(run), []
     for block in run.blocks:
+        names = {"block": block.block, "cell": block.comparison_group_key}
+        if isinstance(block, LoadBlock):
+            names |= {"workload": block.workload, "arm": block.arm, "round": block.round}
+            names |= {"intervention": block.intervention or "", "counts": block.counts_in_results}
         if (usage := usage_by_block[block.block]) is not None:
-            names = {"block": block.block, "cell": block.comparison_group_key}
-            if isinstance(block, LoadBlock):
-                names |= {"workload": block.workload, "arm": block.arm, "round": block.round}
-                names |= {"intervention": block.intervention or "", "counts": block.counts_in_results}
             rows.append(names | split_cpu_usage_by_consumer(usage) | {"disturbed": usage.has_interference})
+        elif unread and block.measured_span_ns:
+            rows.append(names | unread | {"disturbed": None})
     return pd.DataFrame(rows)
+
+
+def build_unread_cpu_usage(run: Run) -> dict[str, float]:
+    """Return the keys of `split_cpu_usage_by_consumer` with NaN if a reading of CPU time failed; otherwise empty."""
+    if run.record.host is None or not has_failed_cpu_reading(run):
+        return {}
+    names = [failure.node for failure in run.events_of(ReadingFailed) if PROCESS_CPU_SECONDS in failure.metrics]
+    for batch in run.iter_table_batches("samples", ["node", "metric"]) if run.has_table("samples") else ():
+        names += list(batch.loc[batch["metric"] == PROCESS_CPU_SECONDS, "node"].unique())
+    servers = sorted(set(names).difference(_CPU_FIELDS))
+    return dict.fromkeys([*servers, *_CPU_FIELDS], np.nan) | {"cores": run.record.host.sampled_cores}
 
 
 def split_cpu_usage_by_consumer(usage: HostCpu) -> dict[str, float]:
@@ -81,6 +96,11 @@ def _compute_cpu_usage_of_blocks(run: Run, blocks: Sequence[Block]) -> dict[int,
     if loads and (derived := _build_cpu_counters_from_samples(run)):
         usage_by_block |= {block.block: derived.usage_between(*block.measured_span_ns) for block in loads}
     return usage_by_block
+
+
+def has_failed_cpu_reading(run: Run) -> bool:
+    """Return whether a reading of the machine's or a process's CPU time failed during the run."""
+    return any(metric in checker.COUNTERS for failure in run.events_of(ReadingFailed) for metric in failure.metrics)
 
 
 def pooled_cpu_usage(run: Run, blocks: Iterable[LoadBlock]) -> HostCpu | None:
@@ -225,7 +245,7 @@ def _measured_blocks_with_usage(run: Run) -> list[tuple[Block, HostCpu | None]]:
 def _build_cpu_counters_from_samples(run: Run) -> CpuCounters | None:
     """Build CPU counters from the samples, for a run whose run.json lacks the CPU usage of some or all blocks."""
     host = run.record.host
-    if host is None or not run.has_table("samples"):
+    if host is None or not run.has_table("samples") or has_failed_cpu_reading(run):
         return None
     samples = run.table("samples").sort_values("t_ns", kind="stable").astype({"node": str, "metric": str})
     has_unmeasured_servers = any(PROCESS_CPU_SECONDS in reasons for reasons in run.record.not_measured.values())

@@ -19,7 +19,7 @@ from labkit.errors import RunUnreadable
 from labkit.results import json_files, layout
 from labkit.results.checkers.offered_load import has_too_many_errors
 from labkit.results.schema import CANNOT_CONNECT, SQLSTATE_DROPPED, TIMEOUT_SQLSTATES, LoadBlock, RouteBlock
-from labkit.results.schema.answer import CONTAINER_EXIT_TAG, NO_PORTS_TAG, SERVER_ERROR_TAG
+from labkit.results.schema.answer import CONTAINER_EXIT_TAG, NO_PORTS_TAG, SERVER_ERROR_TAG, WAITING_COMMITS_TAG
 from labkit.results.schema.events import UserOperation
 from labkit.results.schema.run_record import ContainerExit
 from labkit.results.store import Run
@@ -71,7 +71,13 @@ def list_facts(run: Run, blocks: Sequence[LoadBlock]) -> list[ObservedFact]:
     if any(isinstance(block, RouteBlock) and block.trouble for block in run.blocks):
         return ports  # The experiment `routing` injects faults without recording them as operations.
     kills = [*_describe_out_of_memory_kills(run, blocks, failed), *_describe_logged_kills(run, failed)]
-    return [*_describe_exits(run, blocks, failed), *kills, *ports, *_describe_server_error(run, failed)]
+    return [
+        *_describe_waiting_commits(run, failed),
+        *_describe_exits(run, blocks, failed),
+        *kills,
+        *ports,
+        *_describe_server_error(run, failed),
+    ]
 
 
 def _list_load_blocks(run: Run) -> list[LoadBlock]:
@@ -109,6 +115,13 @@ def _make_time_filter(run: Run, blocks: Sequence[LoadBlock]) -> Callable[[int], 
     """Return a test of whether a time belongs to `blocks`. A block's requests may end until the next block begins."""
     starts_ns, selected = [block.from_ns for block in _list_load_blocks(run)], {block.from_ns for block in blocks}
     return lambda t_ns: (begun := bisect.bisect_right(starts_ns, t_ns)) > 0 and starts_ns[begun - 1] in selected
+
+
+def _describe_waiting_commits(run: Run, failed: Sequence[LoadBlock]) -> Iterator[ObservedFact]:
+    if failed and run.record.waiting_commits:
+        nearly_all_failed = _count_failures(failed).total() > _NEARLY_ALL * sum(block.requests for block in failed)
+        phrase = f"Before the load, labkit found that {run.record.waiting_commits}"
+        yield ObservedFact(phrase, WAITING_COMMITS_TAG, nearly_all_failed)
 
 
 # --- containers ---------------------------------------------------------------------------------------------------

@@ -19,9 +19,9 @@ from labkit.analysis.frames.node_outages import find_unreachable_spans
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS, COUNTER_RATES
-from labkit.results.checkers.host_cpu import PROCESS_CPU_SECONDS
+from labkit.results.checkers.host_cpu import PROCESS_CPU_SECONDS, SPEED_UNITS
 from labkit.results.schema import TURN_LEAD_OUT_NS, LoadBlock
-from labkit.results.schema.events import ProbeFailed
+from labkit.results.schema.events import ProbeFailed, ReadingFailed
 from labkit.results.store import Run
 
 _CPU_LIMIT_METRICS = ("cpu_limit_cores", "throttled_percent", "quota_periods_per_s", "throttled_periods_per_s")
@@ -185,6 +185,11 @@ def not_measured(run: Run) -> pd.DataFrame:
         for node, reasons in run.record.not_measured.items()
         for metric, reason in reasons.items()
     ]
+    rows += [
+        {"node": failure.node, "metric": COUNTER_RATES.get(metric, (metric, 1.0))[0], "reason": failure.reason}
+        for failure in run.events_of(ReadingFailed)
+        for metric in failure.metrics
+    ]
     rows += [{"node": node, "metric": metric, "reason": why} for (node, metric), why in _explain_missing(run).items()]
     frame = pd.DataFrame(rows, columns=["node", "metric", "reason"])
     return frame.drop_duplicates(["node", "metric"], ignore_index=True)
@@ -209,9 +214,10 @@ def find_usage_gaps(run: Run) -> list[UsageGap]:
     samples = resources(run)
     cpu = samples.loc[samples["metric"] == "cpu_percent", ["workload", "arm", "node"]]
     available, gaps = set(cpu.itertuples(index=False)), []
+    unreadable = {failure.node for failure in run.events_of(ReadingFailed) if PROCESS_CPU_SECONDS in failure.metrics}
     for node in (*(node.name for node in run.record.nodes), *run.record.containers):
         lacking = [block for block in blocks if (block.workload, block.arm, node) not in available]
-        is_measurable = PROCESS_CPU_SECONDS not in run.record.not_measured.get(node, {})
+        is_measurable = node not in unreadable and PROCESS_CPU_SECONDS not in run.record.not_measured.get(node, {})
         if lacking and is_measurable and node not in _find_down_nodes(run):
             gaps.append(_explain_usage_gap(run, node, lacking))
     return gaps
@@ -240,6 +246,8 @@ def _explain_usage_gap(run: Run, node: str, blocks: Sequence[LoadBlock]) -> Usag
         return UsageGap(node, blocks, gap_s, reason, is_unexpected=bool(error))
     usual_gap_s = _MAX_USUAL_GAP * max(run.record.sampler.interval_s, _DOCKER_STATS_INTERVAL_S)
     host_gap_s = _measure_longest_gap_s(run, "host", "load1", blocks)
+    if math.isinf(host_gap_s):  # the load average could not be read
+        host_gap_s = _measure_longest_gap_s(run, "host", SPEED_UNITS, blocks)
     is_sampler_late = run.record.sampler.missed and host_gap_s > max(usual_gap_s, gap_s - _DOCKER_STATS_INTERVAL_S)
     if run.record.provider in CONTAINER_PROVIDERS and not is_sampler_late:
         cause = f"the container engine's readings of `docker stats` were up to {gap_s:.1f} s apart"

@@ -20,7 +20,12 @@ from labkit._internal.number_formatting import (
     join_with_and,
 )
 from labkit.analysis.frames import node_outages, request_stats, wait_events
-from labkit.analysis.frames.host_cpu import describe_disturbed_turns, is_mostly_stolen, name_other_programs
+from labkit.analysis.frames.host_cpu import (
+    describe_disturbed_turns,
+    has_failed_cpu_reading,
+    is_mostly_stolen,
+    name_other_programs,
+)
 from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, CpusetUsage, LoadUsage, list_load_usages, list_titled_usages
 from labkit.analysis.frames.measured_blocks import has_only_samples, list_bottleneck_test_blocks
@@ -353,6 +358,8 @@ _RULES: tuple[Callable[[LoadUsage], Saturation | None], ...] = (
 
 
 def _explain_unknown(load: LoadUsage) -> str:
+    if load.cpu is None and has_failed_cpu_reading(load.run):
+        return "readings of CPU use are missing"
     if load.cpu is None:
         return "the machine's CPU use was not measured"
     if not _has_servers_cpu(load):

@@ -12,7 +12,7 @@ import pandas as pd
 
 from labkit._internal.number_formatting import format_percent_one_decimal, format_quantity
 from labkit.analysis.frames import interleaved_time_slices, node_outages
-from labkit.analysis.frames.host_cpu import pooled_cpu_usage, split_cpu_usage_by_consumer
+from labkit.analysis.frames.host_cpu import build_unread_cpu_usage, pooled_cpu_usage, split_cpu_usage_by_consumer
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm, list_result_blocks
 from labkit.analysis.frames.operation_effects import count_explained_errors
 from labkit.analysis.frames.request_stats import errors, headline
@@ -50,6 +50,7 @@ def utilisation(run: Run) -> pd.DataFrame:
         cpu = pooled_cpu_usage(run, [block.facts for block in blocks])
         row: dict[str, Any] = {"workload": workload, "arm": arm}
         if cpu is None:
+            row |= {f"{name}_cores": np.nan for name in build_unread_cpu_usage(run) if name != "cores"}
             cpu_percent = _select_means_by_node(mean, "cpu_percent")
             row |= {f"{node}_cores": value / 100 for node, value in sorted(cpu_percent.items()) if node != "host"}
         else:

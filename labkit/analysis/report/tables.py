@@ -28,6 +28,7 @@ from labkit.analysis.formatting import (
     arm_label,
     build_placeholder_table,
 )
+from labkit.analysis.frames.host_cpu import name_other_programs_in
 from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_DEVIATION_PERCENT
@@ -39,6 +40,7 @@ from labkit.analysis.statistics.bottleneck import bottleneck as find_bottleneck
 from labkit.analysis.statistics.compare import RunGroup
 from labkit.analysis.summaries.run_conditions import describe_virtual_machine
 from labkit.results.checkers import completeness, server_settings
+from labkit.results.schema import Host
 from labkit.results.store import Run
 
 FIGURES = {
@@ -269,11 +271,12 @@ def utilisation(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     CPU is in cores of the machine that ran the experiment.
     """
     usage = _filter_arms(frames.utilisation(run), arms)
+    labels = _CPU_CONSUMERS | {"others_cores": name_other_programs_in(run)}
     parts = [name for name in _CPU_CONSUMERS if name in usage]
     servers = [name for name in usage.columns if name.endswith("_cores") and name not in _CPU_CONSUMERS]
     columns = {
         **{f"{name.removesuffix('_cores')}, cores": usage[name].map(format_cores) for name in servers},
-        **{f"{_CPU_CONSUMERS[name]}, cores": usage[name].map(format_cores) for name in parts},
+        **{f"{labels[name]}, cores": usage[name].map(format_cores) for name in parts},
         "connections in use": usage["pool_busy"].map(lambda share: format_percent_one_decimal(share, signed=False)),
         "wait, share of latency": usage["wait_share"].map(
             lambda share: format_percent_one_decimal(share, signed=False)
@@ -346,6 +349,11 @@ def replication(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame(rows).astype(str).set_index("when") if rows else [])
 
 
+def _describe_host(host: Host) -> str:
+    memory = [format_gib(host.memory_bytes)] if host.memory_bytes else []
+    return ", ".join([f"{format_quantity(host.cores, 'core')} ({host.cpu})", *memory, host.os])
+
+
 def conditions(run: Run) -> pd.DataFrame:
     """Tabulate the machine, software versions, server settings and parameters of a run, one per row."""
     return TextTable({"value": pd.Series(_collect_run_conditions(run))})
@@ -381,8 +389,7 @@ def _collect_run_conditions(run: Run) -> dict[str, str]:
         "run": run.id,
         "status": run.state,
         "when": record.epoch.utc,
-        "host": host
-        and f"{format_quantity(host.cores, 'core')} ({host.cpu}), {format_gib(host.memory_bytes)}, {host.os}",
+        "host": host and _describe_host(host),
         **describe_virtual_machine(host),
         "PostgreSQL": record.postgresql and record.postgresql.version,
         "labkit": f"{version}, commit {git.commit[:10]}{' + changes' if git.dirty else ''}" if git else version,

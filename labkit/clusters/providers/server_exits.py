@@ -8,13 +8,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import psutil
-
 from labkit._internal.log_entries import parse_entries
 from labkit._internal.number_formatting import MIB
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.node import Node
 from labkit.clusters.server_log import STARTUP_MESSAGE
+from labkit.clusters.system import machine
 from labkit.clusters.waiting import becomes_true_within, quote_log
 from labkit.errors import ClusterError
 
@@ -91,7 +90,7 @@ def find_exit_reason(log: str) -> str:
 def _describe_disk_shortage(node: Node) -> str:
     """Return the free space of an embedded server's disk if a WAL segment does not fit there; otherwise ""."""
     folder = Path(str(node.control.describe_location().get("data_directory")))
-    with contextlib.suppress(OSError):
-        if folder.is_absolute() and (free := psutil.disk_usage(str(folder)).free) < _WAL_SEGMENT_BYTES:
-            return f"its disk has {free / MIB:.0f} MB free"
+    free = machine.read_free_disk_bytes(folder) if folder.is_absolute() else None
+    if free is not None and free < _WAL_SEGMENT_BYTES:
+        return f"its disk has {free / MIB:.0f} MB free"
     return ""

@@ -7,8 +7,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import psutil
-
 from labkit._internal import files
 from labkit._internal.number_formatting import MIB, format_quantity
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
@@ -17,7 +15,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers import config_files, provider_metadata, server_exits
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.reconfiguration import PER_NODE_SETTINGS, start_replica_after_lowered_settings
-from labkit.clusters.system import local_ports
+from labkit.clusters.system import local_ports, machine
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 if TYPE_CHECKING:
@@ -233,8 +231,8 @@ def check_disk_space(folder: Path, needed_bytes: int, purpose: str) -> None:
     """Raise ClusterError if the file system of `folder` has less than `needed_bytes` free."""
     while not folder.exists():
         folder = folder.parent
-    free = psutil.disk_usage(str(folder)).free
-    if free < needed_bytes:
+    free = machine.read_free_disk_bytes(folder)
+    if free is not None and free < needed_bytes:
         raise ClusterError(
             f"not enough disk for {purpose}: about {needed_bytes / MIB:,.0f} MB needed, {free / MIB:,.0f} MB free at "
             f"{folder}",

@@ -9,6 +9,8 @@ import socket
 import sys
 from pathlib import Path
 
+from labkit._internal.optional_readings import OptionalReading
+
 _MOUNT_TABLE = Path("/proc/self/mountinfo")
 _ROUTING_TABLE = Path("/proc/net/route")
 _NETWORK_FILE_MOUNT = re.compile(r"/([0-9a-f]{64})/(?:userdata/)?(hostname|hosts|resolv\.conf) /etc/\2 ")
@@ -20,16 +22,15 @@ def read_container_id() -> str | None:
     Docker and Podman mount these files from a folder that is named after the container. The host name would not do,
     because users set it, and neither would the cgroup's path, which cgroup v2 hides.
     """
-    try:
-        match = _NETWORK_FILE_MOUNT.search(_MOUNT_TABLE.read_text(encoding="utf-8", errors="replace"))
-    except OSError:
-        return None
-    return match[1] if match else None
+    with OptionalReading():
+        if match := _NETWORK_FILE_MOUNT.search(_MOUNT_TABLE.read_text(encoding="utf-8", errors="replace")):
+            return match[1]
+    return None
 
 
 def read_default_gateway() -> str | None:
     """Return the IPv4 gateway, which in a container is the engine's machine; None in an internal network."""
-    with contextlib.suppress(OSError):
+    with OptionalReading():
         for line in _ROUTING_TABLE.read_text(encoding="utf-8").splitlines()[1:]:
             _, destination, gateway, *_ = line.split()
             if int(destination, 16) == 0 and int(gateway, 16):

@@ -13,6 +13,7 @@ from contextvars import ContextVar
 
 import psutil
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, make_text_remedy
 from labkit.clusters.system.socket_holders import iter_tcp_sockets
 from labkit.errors import BadInput, ClusterError
@@ -43,7 +44,7 @@ def check_port_free(node: str, port: int, cluster: str = "", provider: str = DEF
 
 
 def _describe_listener(port: int) -> str:
-    with contextlib.suppress(psutil.Error):
+    with OptionalReading():
         for pid, connection in iter_tcp_sockets():
             if connection.laddr and connection.laddr.port == port and connection.status == psutil.CONN_LISTEN:
                 process = psutil.Process(pid) if pid else None

@@ -7,10 +7,13 @@ import sys
 
 import psutil
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.system.owner_access import retry_as_owner
 
 HAS_PROCFS = sys.platform == "linux"
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+GONE_OR_HIDDEN = (FileNotFoundError, ProcessLookupError, PermissionError)
+"""The usual errors of a process's files: the process has exited, the kernel lacks the file, or it denies access."""
 
 
 def read_proc_file(path: str) -> bytes:
@@ -82,10 +85,12 @@ def sum_cpu_ticks(fields: list[bytes]) -> int:
 
 def has_io_counters() -> bool:
     """Return whether /proc/PID/io exists. It needs CONFIG_TASK_IO_ACCOUNTING, which some kernels of WSL2 lack."""
-    try:
-        return HAS_PROCFS and bool(read_proc_file("/proc/self/io"))
-    except OSError as error:
-        return isinstance(error, PermissionError)
+    with OptionalReading():
+        try:
+            return HAS_PROCFS and bool(read_proc_file("/proc/self/io"))
+        except PermissionError:
+            return True
+    return False
 
 
 def can_list_children() -> bool:

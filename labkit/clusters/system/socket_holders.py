@@ -11,6 +11,8 @@ from typing import Any
 
 import psutil
 
+from labkit._internal.optional_readings import OptionalReading
+
 _FORWARDER = re.compile(
     # Container engines and their virtual machines, as in "com.docker.backend" or "OrbStack Helper":
     r"(docker-proxy|dockerd|com\.docker\..*|vpnkit.*|rootlesskit|rootlessport.*|slirp4netns|pasta(\..*)?|conmon|gvproxy"
@@ -34,7 +36,7 @@ def iter_tcp_sockets() -> Iterator[tuple[int | None, Any]]:
         yield from ((connection.pid, connection) for connection in psutil.net_connections("tcp"))
     except psutil.AccessDenied:  # on macOS, a user may list only the connections of their own processes
         for process in psutil.process_iter():
-            with contextlib.suppress(psutil.Error):
+            with OptionalReading():
                 yield from ((process.pid, connection) for connection in process.net_connections("tcp"))
 
 

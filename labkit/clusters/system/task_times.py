@@ -39,7 +39,7 @@ def read_process_times(pids: Iterable[int]) -> dict[int, ProcessTimes]:
     """
     processes = {}
     for pid in pids:
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(*procfs.GONE_OR_HIDDEN):
             _, fields = procfs.read_stat(pid)
             has_threads = int(fields[_THREAD_COUNT_FIELD]) > 1
             task_ids = map(int, os.listdir(f"/proc/{pid}/task")) if has_threads else [pid]  # noqa: PTH208  (faster)
@@ -50,6 +50,8 @@ def read_process_times(pids: Iterable[int]) -> dict[int, ProcessTimes]:
 def _read_tasks(pid: int, task_ids: Iterable[int]) -> dict[int, TaskTimes]:
     tasks = {}
     for task_id in task_ids:
-        with contextlib.suppress(OSError, ValueError):  # the task has exited, or the kernel has no schedstat
+        with contextlib.suppress(
+            *procfs.GONE_OR_HIDDEN, ValueError
+        ):  # the task has exited, or the kernel has no schedstat
             tasks[task_id] = parse_schedstat(procfs.read_proc_file(f"/proc/{pid}/task/{task_id}/schedstat"))
     return tasks

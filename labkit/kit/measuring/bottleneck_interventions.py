@@ -12,9 +12,8 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-import psutil
-
 from labkit.clusters.providers.provider_metadata import ProviderName
+from labkit.clusters.system import machine
 from labkit.errors import ClusterError, LoadError
 from labkit.kit.measuring.capacity_checks import query_connection_limit
 from labkit.kit.measuring.cpu_quota import get_cpu_limit
@@ -200,7 +199,7 @@ def _double_cpu_limits_temporarily(planned: ScheduledBlock[ServingNodes]) -> Ite
     planned.prepare_servers()
     limits = {node: cpus for node in planned.target_provider.nodes if (cpus := get_cpu_limit(node))}
     kernel = find_separate_kernel(list(limits))
-    cores = kernel.cores if kernel else psutil.cpu_count() or 1
+    cores = kernel.cores if kernel else machine.count_cores()
     try:
         yield dataclasses.replace(planned, prepare_servers=apply_doubled_limits)
     finally:

@@ -46,7 +46,8 @@ def check_resource_limits(p: ServerParameters) -> None:
         if limits.cores and number > (max_processes := max(2, math.ceil(limits.cores)))
     ]
     subject = f"{' and '.join(process_counts)}: {processes} processes need" if processes > 1 else "the run needs"
-    if (memory := _MAIN_PROCESS_BYTES + processes * _PROCESS_BYTES) > limits.memory_bytes:
+    memory = _MAIN_PROCESS_BYTES + processes * _PROCESS_BYTES
+    if limits.memory_bytes and memory > limits.memory_bytes:
         problems.append(
             f"{subject} at least {memory // MIB:,} MiB of memory; you have {limits.memory_bytes // MIB:,} MiB"
         )

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
-
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.cluster import Cluster
-from labkit.errors import ClusterError
 from labkit.kit.measuring.metrics_sampling import label_container
 from labkit.results.schema.run_record import ContainerLimits
 
@@ -21,7 +19,7 @@ def read_container_limits(cluster: Cluster) -> dict[str, ContainerLimits]:
     limits = {}
     for name, control in controls.items():
         if isinstance(control, ContainerControl):
-            with contextlib.suppress(ClusterError):  # the container has been removed
+            with OptionalReading():  # the container may have been removed
                 limit = control.read_limits()
                 if (limit.memory_bytes or limit.cpuset) and control.running():
                     limits[name] = limit

@@ -7,15 +7,13 @@ import dataclasses
 import math
 from collections.abc import Callable, Iterator, Mapping
 
-import psutil
-
 from labkit._internal import interrupts
 from labkit.clusters import resource_limits
 from labkit.clusters.capabilities import CpuLimitable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS, ProviderName
-from labkit.clusters.system import procfs
+from labkit.clusters.system import machine, procfs
 from labkit.errors import ClusterError
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
@@ -75,7 +73,7 @@ def explain_quota_unavailable(provider: ProviderName, nodes: int, cpus: float) -
         return "labkit does not limit the CPU of attached servers"
     if provider == EMBEDDED.name and not procfs.can_list_children():
         return "embedded servers can be throttled only on Linux; use Docker"
-    cores = resource_limits.read_current_limits().cores or psutil.cpu_count() or 1
+    cores = resource_limits.read_current_limits().cores or machine.count_cores()
     if (needed := nodes * cpus + 1) > cores:
         return f"the servers and the load generator would need {needed:g} cores, and this machine has {cores:g}"
     return ""

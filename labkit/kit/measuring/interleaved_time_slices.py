@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.clusters.capabilities import SupportsOnDemandUsageMetrics
@@ -20,7 +21,7 @@ from labkit.clusters.connection_reuse import reuse_connections
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.clusters.system.cpu_throttle import PERIOD_S
-from labkit.errors import ClusterError, LoadError
+from labkit.errors import LoadError
 from labkit.kit.measuring.capacity_checks import query_connection_limit
 from labkit.kit.measuring.cpu_quota import get_cpu_limit
 from labkit.kit.measuring.measured_rounds import measure_rounds, record_planned_blocks
@@ -160,7 +161,7 @@ class _DockerStatsTimer:
     def time_one_reading(self) -> None:
         """Request the statistics of all containers at once, as the sampler does, and record the time taken."""
         began = time.monotonic()
-        with contextlib.suppress(ClusterError), ThreadPoolExecutor() as pool:
+        with OptionalReading(), ThreadPoolExecutor() as pool:
             list(pool.map(lambda container: container.read_fresh_resource_usage(), self._containers))
             self._response_times_s.append(time.monotonic() - began)
 

@@ -7,6 +7,7 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters import operation_events
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.connection_reuse import reuse_connections
@@ -102,7 +103,7 @@ def _create_container_probes(cluster: Cluster) -> tuple[list[Probe], set[int]]:
         for control in controls:  # Each container's first reading can take a second, so start them together.
             pool.submit(control.read_resource_usage)
     for name, container in containers.items():
-        with contextlib.suppress(ClusterError):  # the container has just been removed
+        with OptionalReading():  # the container may just have been removed
             probes.append(ContainerProbe(label_container(name), container))
             bindings = container.container().ports.values()
             ports.update(int(binding["HostPort"]) for of_port in bindings for binding in of_port or ())

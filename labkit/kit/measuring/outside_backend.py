@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.system.socket_holders import find_listeners, is_forwarder, resolve_addresses
 from labkit.errors import ClusterError, LabkitError
@@ -46,10 +47,14 @@ class FoundBackend:
 
 def find_outside_backend(cluster: Cluster, origin: Origin | None) -> FoundBackend:
     """Find the container or the processes that listen at an API's address, or the reason why they are invisible."""
-    if origin is not None:
-        with contextlib.suppress(LabkitError, psutil.Error, OSError):  # A failed search must not prevent the load.
-            server = origin.find_route(may_join=True) or origin
-            return _BackendSearch(cluster, resolve_addresses(server.host), server.port).find()
+    if origin is None:
+        return FoundBackend()
+    with OptionalReading() as search, contextlib.suppress(LabkitError):  # The load reports an unreachable address.
+        server = origin.find_route(may_join=True) or origin
+        return _BackendSearch(cluster, resolve_addresses(server.host), server.port).find()
+    if search.failure:
+        reason = f"the search for its process failed with {search.failure}"
+        return _record_unmeasured(reason, may_be_in_project=cluster.provider == "compose")
     return FoundBackend()
 
 
@@ -84,7 +89,8 @@ class _BackendSearch:
         if is_forwarder(container.program):
             return self._record_forwarder(container.program)
         name, control = self._choose_name(container.name), running.create_control(container)
-        control.read_resource_usage()  # The first reading can take longer than a tick.
+        with OptionalReading():
+            control.read_resource_usage()  # The first reading can take longer than a tick.
         record = OutsideBackend(kind="container", name=name)
         return FoundBackend(record, [ContainerProbe(name, control)], container.published_ports, control.read_limits())
 

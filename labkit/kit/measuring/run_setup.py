@@ -30,6 +30,7 @@ from labkit.clusters import (
     private_folders,
     providers,
     reservation,
+    resource_limits,
     slow_logins,
     subscriptions,
     sync_replication,
@@ -48,9 +49,11 @@ from labkit.kit.measuring.container_limits import read_container_limits
 from labkit.kit.measuring.metrics_sampling import read_network_delay_setting
 from labkit.kit.measuring.run_lookup import open_recorded_run as open_recorded_run
 from labkit.kit.parameters.server_parameters import ClusterParameters, ServerParameters
+from labkit.results.checkers.host_cpu import HOST
 from labkit.results.checkers.server_settings import DECISIVE_SETTINGS
 from labkit.results.cleanup import discard_new_run
 from labkit.results.schema import PostgresqlInstallation, ServerRoleAndSettings
+from labkit.results.schema.events import ReadingFailed
 from labkit.results.store import Run, RunStore, open_run
 
 if TYPE_CHECKING:
@@ -74,7 +77,10 @@ def _create_run(p: ServerParameters) -> Run:
     for message in p.list_adjustment_notices():
         print_notice(message, in_hand_in=True)
     private_folders.create_private_folder(paths.runs_folder())
-    return RunStore(paths.runs_folder()).create(p.experiment, p.as_dict(), **host_info.collect_run_environment())
+    run = RunStore(paths.runs_folder()).create(p.experiment, p.as_dict(), **host_info.collect_run_environment())
+    if failure := resource_limits.read_current_limits().failure:
+        run.record_event(ReadingFailed(node=HOST, figure="cgroup limits", reason=failure))
+    return run
 
 
 @contextlib.contextmanager

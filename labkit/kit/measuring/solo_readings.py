@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from psycopg.conninfo import conninfo_to_dict
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.capabilities import ResourceUsage, SupportsOnDemandUsageMetrics, SupportsUsageMetrics
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -111,7 +112,7 @@ def _list_clients(node: Node) -> dict[int, str]:
 
 
 def _read_memory_bytes(meter: SupportsUsageMetrics) -> int | None:
-    """Return the current memory of a node or container; None if it has stopped or its engine does not respond."""
+    """Return the current memory of a node or container; None if it has stopped or cannot be read."""
     requested_ns = time.monotonic_ns()
 
     def read_if_current() -> ResourceUsage | None:
@@ -120,6 +121,6 @@ def _read_memory_bytes(meter: SupportsUsageMetrics) -> int | None:
         usage = meter.read_fresh_resource_usage()  # Before Docker 25, even this reading can be a second old.
         return usage if (usage.read_at_ns or requested_ns) >= requested_ns else None
 
-    with contextlib.suppress(ClusterError, WaitTimeout):
+    with OptionalReading():
         return wait_until(read_if_current, _READ_DEADLINE_S, "a new reading of `docker stats`").memory_bytes
     return None

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import shutil
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable
@@ -22,6 +21,7 @@ from labkit._internal.progress import Progress
 from labkit._internal.remedies import make_env_variable_remedy, make_text_remedy
 from labkit.clusters import replica_lag, sql, stall_diagnosis, table_ownership
 from labkit.clusters.providers.provider_metadata import COMPOSE, PROVIDER_DECLARATIONS
+from labkit.clusters.system import machine
 from labkit.clusters.table_ownership import check_replaceable, is_created_by_labkit, mark_as_created_by_labkit
 from labkit.errors import ClusterError, Declined
 from labkit.loadgen.dataset.rows import BLOCK_ROWS, DatasetSpec, generate_copy_text
@@ -306,8 +306,8 @@ def check_disk_space(cluster: Cluster, spec: DatasetSpec) -> None:
             nodes_by_device.setdefault(directory.stat().st_dev, []).append((node.name, directory))
     for nodes in nodes_by_device.values():
         needed_bytes = len(nodes) * (spec.users * _BYTES_PER_USER + wal_bytes)
-        free_bytes = shutil.disk_usage(nodes[0][1]).free
-        if needed_bytes > free_bytes:
+        free_bytes = machine.read_free_disk_bytes(nodes[0][1])
+        if free_bytes is not None and needed_bytes > free_bytes:
             raise Declined(
                 f"{format_quantity(spec.users, 'user')} on {', '.join(name for name, _ in nodes)} need about "
                 f"{format_gib(needed_bytes)}, and the file system of {nodes[0][1]} has "

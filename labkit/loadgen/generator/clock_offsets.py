@@ -15,6 +15,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass
 from pathlib import Path
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import LoadError
 
@@ -34,10 +35,9 @@ class ClockOffset:
 
 def read_host_id() -> str:
     """Return an ID for this machine's monotonic clock: the kernel's boot ID, which its containers share."""
-    try:
+    with OptionalReading():
         return _BOOT_ID.read_text(encoding="ascii").strip()
-    except OSError:
-        return platform.node()
+    return platform.node()
 
 
 def find_own_clock_offset(clocks: Mapping[str, ClockOffset]) -> ClockOffset:

@@ -27,6 +27,7 @@ import numpy as np
 import psutil
 
 from labkit._internal import paths
+from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.system import external_commands
 from labkit.errors import BadInput, LoadError
@@ -131,7 +132,6 @@ class _K6Process:
         """The error of the first request that got no response."""
         self._reader = threading.Thread(target=self._read_output, name="labkit-k6", daemon=True)
         self._reader.start()
-        self._psutil_process = psutil.Process(self._process.pid)
 
     def _read_output(self) -> None:
         assert self._process.stdout is not None
@@ -154,12 +154,11 @@ class _K6Process:
         return until()
 
     def cpu_s(self) -> float:
-        """Return the CPU seconds that k6 has used, or 0 once it has exited."""
-        try:
-            times = self._psutil_process.cpu_times()
-        except psutil.NoSuchProcess:
-            return 0.0
-        return float(times.user + times.system)
+        """Return the CPU seconds that k6 has used; NaN if they cannot be read, as after its exit."""
+        with OptionalReading():
+            times = psutil.Process(self._process.pid).cpu_times()
+            return float(times.user + times.system)
+        return math.nan
 
     def stop(self) -> None:
         """Send SIGINT, which makes k6 write its summary and exit."""

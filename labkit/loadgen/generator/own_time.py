@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+from labkit._internal.optional_readings import OptionalReading
+
 _SCHEDSTAT = Path("/proc/thread-self/schedstat")
 _MIN_SUSPENSION_NS = 2_000_000_000
 # The kernel of a paused virtual machine may count the pause as time on a core or on the run queue. No busy machine
@@ -68,8 +70,7 @@ class SuspensionDetector:
 
 
 def _read_run_queue_ns() -> int | None:
-    try:
+    with OptionalReading():
         _, run_queue_ns, time_slices = map(int, _SCHEDSTAT.read_bytes().split())
-    except (OSError, ValueError):
-        return None
-    return run_queue_ns if time_slices else None  # a kernel that keeps no statistics reports zeros
+        return run_queue_ns if time_slices else None  # a kernel that keeps no statistics reports zeros
+    return None

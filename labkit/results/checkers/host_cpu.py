@@ -47,6 +47,7 @@ class CpuCounters:
             reported yet must not be attributed to other programs.
         outside: the process groups that use none of these cores, because the machine is Docker's virtual machine.
             Their usage is reported, but explains none of the machine's busy time.
+        gaps_ns: the spans in which the readings of a counter failed.
         hidden_forwarder: whether Docker forwards published ports in a process that cannot be measured.
     """
 
@@ -58,6 +59,7 @@ class CpuCounters:
         blind: bool = False,
         late: Collection[str] = (),
         outside: Collection[str] = (),
+        gaps_ns: Collection[tuple[float, float]] = (),
         hidden_forwarder: bool = False,
     ) -> None:
         self._has_hidden_forwarder = hidden_forwarder
@@ -66,7 +68,7 @@ class CpuCounters:
             for key, series in counters.items()
             if len(series[0]) > 1
         }
-        self._outside = outside
+        self._outside, self._gaps_ns = outside, gaps_ns
         self._cores, self._has_unmeasured_servers, self._delayed_nodes = cores, blind, late
 
     def usage_between(self, from_ns: int, to_ns: int) -> HostCpu | None:
@@ -74,11 +76,8 @@ class CpuCounters:
 
         Counters are interpolated linearly between samples.
         """
-        if not {(HOST, BUSY), (HOST, IDLE)} <= self._monotonic.keys():
-            return None
-        times, _ = self._monotonic[HOST, BUSY]
-        span = max(from_ns, int(times[0])), min(to_ns, int(times[-1]))
-        if 2 * (span[1] - span[0]) < to_ns - from_ns:
+        span = self._find_sampled_span(from_ns, to_ns)
+        if span is None:
             return None
         busy, idle, stolen = (self._compute_counter_increase(HOST, metric, *span) for metric in (BUSY, IDLE, STOLEN))
         cpu_by_process = {
@@ -111,6 +110,17 @@ class CpuCounters:
             speed=self._compute_cpu_speed(*span),
             others_include_forwarding=self._has_hidden_forwarder,
         )
+
+    def _find_sampled_span(self, from_ns: int, to_ns: int) -> tuple[int, int] | None:
+        """Return the part of a span that the machine's samples cover; None if it is less than half."""
+        if not {(HOST, BUSY), (HOST, IDLE)} <= self._monotonic.keys():
+            return None
+        half_ns = (to_ns - from_ns) / 2
+        if any(min(to_ns, end) - max(from_ns, start) > half_ns for start, end in self._gaps_ns):
+            return None  # The missing share would appear as zero, and be attributed to other programs.
+        times, _ = self._monotonic[HOST, BUSY]
+        first_ns, last_ns = max(from_ns, int(times[0])), min(to_ns, int(times[-1]))
+        return (first_ns, last_ns) if last_ns - first_ns >= half_ns else None
 
     def _compute_cpu_speed(self, from_ns: int, to_ns: int) -> float | None:
         units = self._compute_counter_increase(HOST, SPEED_UNITS, from_ns, to_ns)

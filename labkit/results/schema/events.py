@@ -80,12 +80,31 @@ class ProbeFailed(Event):
     reason: str
 
 
+class ProbeLate(Event):
+    """A reading timed out, but the server responded or the sampler itself was late. This is no outage."""
+
+    kind: str = "probe_late"
+    node: str
+    probe: str
+    reason: str
+
+
 class ProbeRecovered(Event):
-    """A metrics probe works again after a failure."""
+    """A metrics probe works again after a failure, or its server responds again."""
 
     kind: str = "probe_recovered"
     node: str
     probe: str
+
+
+class ReadingFailed(Event):
+    """A reading of the machine, a process or a container failed. This does not mean that its subject was down."""
+
+    kind: str = "reading_failed"
+    node: str
+    figure: str  # the missing figure in words, such as "load average"
+    metrics: tuple[str, ...] = ()  # the metrics of the samples that come from this reading
+    reason: str  # the exception's type and text
 
 
 class SamplerFailed(Event):

@@ -310,6 +310,7 @@ class RunRecord(StoredModel, Generic[B]):
     setting_changes: list[SettingChange] = []
     load_writes: bool | None = None  # whether the workload of the load blocks writes; None: not recorded
     configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
+    waiting_commits: str = ""  # why commits would hang when a write load began; empty if they would not
     replay_pauses: dict[str, str] = {}  # read loads only: serving replica -> why its WAL replay was paused
     dataset: SeedingStats | None = None
     comparisons: list[ArmComparison] = []  # the pairs of compared arms; if empty, they are derived from the blocks
@@ -370,6 +371,7 @@ class UpdatableRunFields(TypedDict, total=False):
     setting_changes: Sequence[SettingChange]
     load_writes: bool
     configured: Mapping[str, ServerConfiguration]
+    waiting_commits: str
     replay_pauses: Mapping[str, str]
     dataset: SeedingStats
     comparisons: Sequence[ArmComparison]

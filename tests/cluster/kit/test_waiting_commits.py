@@ -61,6 +61,11 @@ def test_a_trial_write_without_a_response_names_the_setting(misnamed, hanging_ap
         labkit.load_test(misnamed, hanging_api.post("/register", json={}, key="id"), **SHORT)
 
 
+def test_the_summary_of_failed_writes_names_the_setting(misnamed, hanging_api):
+    run = labkit.load_test(misnamed, hanging_api.post("/register", json={}), timeout_s=1, **SHORT)
+    assert re.search(CAUSE, " ".join(str(labkit.open_run(run.path)).split()))
+
+
 def test_http_writes_that_do_not_wait_still_run(misnamed, capsys):
     with serve_api() as server:
         register = labkit.http(server.url).post("/register", json={}, key="id")

@@ -108,7 +108,7 @@ def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeLab:
         yield SimpleNamespace(shards=processes, pids=[4711])
 
     monkeypatch.setattr(bottleneck_interventions, "GeneratorPool", started)
-    monkeypatch.setattr(bottleneck_interventions.psutil, "cpu_count", lambda: 2)
+    monkeypatch.setattr("psutil.cpu_count", lambda: 2)
     made = FakeLab(tmp_path)
     monkeypatch.setattr(PreparedLoad, "run_block", lambda reads, planned: made.run_block(reads, planned))
     return made

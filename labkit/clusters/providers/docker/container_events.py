@@ -12,6 +12,7 @@ import time
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.providers.docker.container import ContainerControl
 from labkit.clusters.providers.docker.engine import translate_errors
 from labkit.errors import LabkitError
@@ -29,12 +30,13 @@ class ContainerEvent(NamedTuple):
 
 
 class ContainerEventWatcher:
-    """A thread that collects events until `stop`. It collects none if the engine refuses the request."""
+    """A thread that collects events until `stop`. `failure` says why it could not collect all of them."""
 
     def __init__(self, controls: Mapping[str, ContainerControl]) -> None:
         self._controls, self._events = controls, list[ContainerEvent]()
         self._stream: Any = None
         self._is_stopped = False
+        self.failure = ""
         threading.Thread(target=self._collect_events, name="labkit-container-events", daemon=True).start()
 
     def stop(self) -> list[ContainerEvent]:
@@ -42,11 +44,20 @@ class ContainerEventWatcher:
         self._is_stopped = True
         if self._stream is not None:
             # The SDK raises AttributeError if the engine has already ended the stream.
-            with contextlib.suppress(LabkitError, OSError, AttributeError), translate_errors():
+            with OptionalReading(), contextlib.suppress(AttributeError), translate_errors():
                 self._stream.close()
         return list(self._events)
 
     def _collect_events(self) -> None:
+        with OptionalReading() as reading:
+            try:
+                self._read_stream()
+            except Exception:
+                if not self._is_stopped:  # Closing the stream interrupts its reader with various errors.
+                    raise
+        self.failure = reading.failure
+
+    def _read_stream(self) -> None:
         names, client = dict[str, str](), None
         for name, control in self._controls.items():
             with contextlib.suppress(LabkitError):  # the container has been removed
@@ -54,7 +65,7 @@ class ContainerEventWatcher:
                 names[str(container.name)], client = name, container.client  # A recreated container keeps its name.
         if client is None:
             return
-        with contextlib.suppress(LabkitError, ValueError), translate_errors():
+        with translate_errors():
             filters: dict[str, Any] = {"type": "container", "event": _ACTIONS, "container": list(names)}
             self._stream = client.api.events(filters=filters, decode=True)
             if self._is_stopped:

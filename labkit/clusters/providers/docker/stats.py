@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from pathlib import Path
 from typing import Any
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.capabilities import ResourceUsage
 from labkit.errors import ClusterError
 
@@ -103,11 +104,18 @@ def _select_disks(
     devices: dict[tuple[int, int], Counter[str]] = defaultdict(Counter)
     for entry in reading.get("blkio_stats", {}).get("io_service_bytes_recursive") or []:
         devices[entry["major"], entry["minor"]][entry["op"].lower()] += int(entry["value"])
-    disks = _find_disks(devices) if is_local and _SYSFS_DEVICES.is_dir() else _infer_disks(devices)
+    disks = _identify_disks(devices, is_local=is_local)
     if volumes is not None:
         disks = set(disks) - volumes or devices.keys() - volumes or set(devices)
         volumes.update([device for device in devices.keys() - disks if devices[device].total()])
     return [devices[disk] for disk in disks]
+
+
+def _identify_disks(devices: Mapping[tuple[int, int], Counter[str]], *, is_local: bool) -> Iterable[tuple[int, int]]:
+    with OptionalReading():
+        if is_local and _SYSFS_DEVICES.is_dir():
+            return list(_find_disks(devices))
+    return _infer_disks(devices)
 
 
 def _find_disks(devices: Collection[tuple[int, int]]) -> Iterator[tuple[int, int]]:
@@ -179,14 +187,15 @@ class StatsStream:
         return reading, time.monotonic_ns()
 
     def _read_stream(self) -> None:
-        # Ignore a broken stream: the cached reading becomes stale, and the next request then opens a new stream.
-        with contextlib.suppress(ClusterError), contextlib.closing(self._stream()) as readings:
+        with OptionalReading(), contextlib.closing(self._stream()) as readings:
             for reading in readings:
                 with self._lock:
                     if not _is_running(reading) or time.monotonic() - self._requested_at > 6 * STALE_AFTER_S:
-                        self._reading = None
-                        return
+                        break
                     self._store_reading(reading)
+        # The next request queries the engine itself, and so reports a lasting failure or opens a new stream.
+        with self._lock:
+            self._reading = None
 
     def _store_reading(self, reading: StatsReading) -> None:
         self._reading, self._read_at_ns = reading, time.monotonic_ns()

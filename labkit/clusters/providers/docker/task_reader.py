@@ -44,7 +44,7 @@ class _LocalProcfs:
     def read_cgroups(self, pids: Iterable[int]) -> dict[int, bytes]:
         cgroups = {}
         for pid in pids:
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(*procfs.GONE_OR_HIDDEN):
                 cgroups[pid] = procfs.read_proc_file(f"/proc/{pid}/cgroup")
         return cgroups
 

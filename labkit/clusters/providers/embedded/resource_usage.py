@@ -20,12 +20,14 @@ import re
 import resource
 import threading
 import time
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.capabilities import ResourceUsage
 from labkit.clusters.system import procfs
 from labkit.clusters.system.owner_access import retry_as_owner
@@ -95,6 +97,7 @@ class UsageMeter:
         self._exited_children_cpu_s = self._cpu_s = 0.0
         self._read_bytes = self._written_bytes = 0
         self._shared_bytes, self._next_scan_s = 0, 0.0
+        self._scan_failure = ""
         self._segments: list[Path] = []
         self._children = _ChildProcesses(process.pid)
 
@@ -108,13 +111,21 @@ class UsageMeter:
 
     def _read_from_proc(self) -> ResourceUsage:
         pid = self.process.pid
-        shared_bytes = self._measure_shared_memory(pid)
-        with contextlib.suppress(OSError):  # I/O counters may be missing or forbidden while the server is alive
+        usage = self._read_counters(pid, self._measure_shared_memory(pid))
+        if failure := self._scan_failure:
+            return replace(usage, memory_bytes=None, failures={**usage.failures, "memory_bytes": failure})
+        return usage
+
+    def _read_counters(self, pid: int, shared_bytes: int) -> ResourceUsage:
+        with OptionalReading() as with_io:  # I/O counters may be missing or forbidden while the server is alive
             return retry_as_owner(pid, lambda: self._sum_counters(shared_bytes, with_io=True))
         try:
-            return self._sum_counters(shared_bytes, with_io=False)
+            usage = self._sum_counters(shared_bytes, with_io=False)
         except (FileNotFoundError, ProcessLookupError) as error:
+            if isinstance(error, FileNotFoundError) and self.process.is_running():
+                raise
             raise psutil.NoSuchProcess(pid) from error
+        return replace(usage, failures=dict.fromkeys(("read_bytes", "written_bytes"), with_io.failure))
 
     def _sum_counters(self, shared_bytes: int, *, with_io: bool) -> ResourceUsage:
         """Add up the counters of the postmaster and its children. Raises OSError."""
@@ -145,11 +156,13 @@ class UsageMeter:
         process's proportional share (Pss_Shmem), and returns the largest sum so far. The sum takes up to milliseconds
         per process, so it is updated only rarely, and in a thread that does not delay the sample.
         """
-        with contextlib.suppress(OSError):
+        with OptionalReading():
             if not self._segments or not all(segment.exists() for segment in self._segments):  # remapped after a crash
                 ranges = _SHARED_SEGMENT_PATTERN.findall(procfs.read_proc_list(f"/proc/{pid}/maps"))
                 self._segments = [Path(f"/proc/{pid}/map_files/{address_range.decode()}") for address_range in ranges]
-            return sum(segment.stat().st_blocks * 512 for segment in self._segments)
+            shared_bytes = sum(segment.stat().st_blocks * 512 for segment in self._segments)
+            self._scan_failure = ""
+            return shared_bytes
         if not self._next_scan_s:
             self._scan_shared_memory(pid)
         elif time.monotonic() >= self._next_scan_s:
@@ -159,12 +172,13 @@ class UsageMeter:
 
     def _scan_shared_memory(self, pid: int) -> None:
         began_s = time.thread_time()
-        with contextlib.suppress(OSError, psutil.NoSuchProcess):  # the postmaster has exited
+        with OptionalReading() as scan, contextlib.suppress(*procfs.GONE_OR_HIDDEN, psutil.NoSuchProcess):
             pids = [pid, *procfs.list_children(pid)]
             mapped = sum(_read_size_field(member, "smaps_rollup", _PSS_SHMEM) for member in pids)
             # If smaps_rollup cannot be read, the process that has touched the most shared memory gives a lower bound.
             mapped = mapped or max(_read_size_field(member, "status", _RSS_SHMEM) for member in pids)
             self._shared_bytes = max(self._shared_bytes, mapped)
+        self._scan_failure = scan.failure
         self._next_scan_s = time.monotonic() + _SCAN_PAUSE_FACTOR * (time.thread_time() - began_s)
 
     def _read_from_psutil(self) -> ResourceUsage:
@@ -175,6 +189,8 @@ class UsageMeter:
                 with process.oneshot():
                     times, rss_bytes = process.cpu_times(), process.memory_info().rss
             except (psutil.NoSuchProcess, psutil.AccessDenied):
+                if process is self.process:
+                    raise
                 continue
             cpu_s_by_pid[process.pid] = times.user + times.system
             if rss_bytes:  # an exiting process has released its memory
@@ -201,27 +217,32 @@ def explain_unmeasured_metrics(pid: int | None) -> dict[str, str]:
 
     Without `pid`, only the limits of the operating system are known.
     """
-    readable_pid = pid or os.getpid()
+    with OptionalReading() as reading:
+        reason = _explain_missing_io_counters(pid or os.getpid())
+    if reason := reading.failure or reason:
+        return UNMEASURED_METRIC_REASONS | {"read_bytes": reason, "written_bytes": reason}
+    return UNMEASURED_METRIC_REASONS
+
+
+def _explain_missing_io_counters(pid: int) -> str:
     try:
         if procfs.HAS_PROCFS:
-            retry_as_owner(readable_pid, lambda: _read_io_bytes(readable_pid))
+            retry_as_owner(pid, lambda: _read_io_bytes(pid))
     except PermissionError:
-        reason = "labkit may not read /proc/PID/io of the server; in a container, add the capability SYS_PTRACE"
-    except OSError:
-        reason = (
+        return "labkit may not read /proc/PID/io of the server; in a container, add the capability SYS_PTRACE"
+    except (FileNotFoundError, ProcessLookupError):
+        return (
             "this kernel has no /proc/PID/io (CONFIG_TASK_IO_ACCOUNTING), "
             "so disk I/O needs pg_stat_io of a running PostgreSQL 18 or later"
         )
-    else:
-        return UNMEASURED_METRIC_REASONS
-    return UNMEASURED_METRIC_REASONS | {"read_bytes": reason, "written_bytes": reason}
+    return ""
 
 
 def _read_size_field(pid: int, file: str, field: re.Pattern[bytes]) -> int:
     """Return a field of a process's /proc file in bytes; 0 if it cannot be read."""
     try:
         match = field.search(retry_as_owner(pid, partial(procfs.read_proc_file, f"/proc/{pid}/{file}")))
-    except OSError:
+    except procfs.GONE_OR_HIDDEN:
         return 0
     return int(match[1]) * 1024 if match else 0
 

@@ -23,7 +23,7 @@ from labkit.clusters.providers import config_files
 from labkit.clusters.providers.embedded import cpu_quota, low_level_backup, resource_usage
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.providers.embedded.task_reader import PostmasterTaskReader
-from labkit.clusters.system import conf_files, edited_files, processes, server_account_files, shared_memory
+from labkit.clusters.system import conf_files, edited_files, machine, processes, server_account_files, shared_memory
 from labkit.clusters.system.binaries import has_program
 from labkit.clusters.system.local_ports import HOST, check_port_free
 from labkit.clusters.system.processes import signal_simultaneously
@@ -352,7 +352,7 @@ class EmbeddedServer:
 
     def set_cpu_limit(self, cpus: float | None) -> None:
         """Set a CPU quota that lasts as long as this Python process; None lifts it. Raises ClusterError."""
-        cores = psutil.cpu_count() or 1
+        cores = machine.count_cores()
         if cpus is None:
             cpu_quota.remove_quota(self.state.data_directory)
         elif MIN_CPUS <= cpus <= cores:
@@ -363,7 +363,7 @@ class EmbeddedServer:
 
     def cpu_limit(self) -> float | None:
         quota = cpu_quota.find_quota(self.state.data_directory)
-        return quota.cpus if quota and quota.cpus < (psutil.cpu_count() or 1) else None
+        return quota.cpus if quota and quota.cpus < machine.count_cores() else None
 
     def disk_usage(self) -> Mapping[str, int]:
         return resource_usage.measure_disk_usage(self.state.data_directory)

@@ -28,7 +28,7 @@ class PostmasterTaskReader:
     def read_tasks(self) -> TaskReading:
         processes = {}
         for node, find_meter in self._finders.items():
-            with contextlib.suppress(ClusterError, OSError, psutil.NoSuchProcess):  # the server is down
+            with contextlib.suppress(ClusterError, *procfs.GONE_OR_HIDDEN, psutil.NoSuchProcess):  # the server is down
                 postmaster = find_meter().process
                 children = procfs.list_children(postmaster.pid)
                 # A postmaster that has exited stays in /proc until it is reaped.

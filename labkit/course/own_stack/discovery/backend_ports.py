@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import ipaddress
 import os
 import re
@@ -12,6 +11,7 @@ from pathlib import Path
 
 import psutil
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.node import ComposeNode
@@ -59,7 +59,9 @@ def list_client_urls(stack: ComposeCluster) -> list[str]:
     if not addresses:
         return []
     # Docker's proxy and NAT replace client_addr and client_port, so look at the clients' ends of the connections too.
-    pids = {pid for pid, socket in iter_tcp_sockets() if pid and _is_open_to(primary, socket.status, socket.raddr)}
+    pids: set[int] = set()
+    with OptionalReading():
+        pids = {pid for pid, socket in iter_tcp_sockets() if pid and _is_open_to(primary, socket.status, socket.raddr)}
     urls = [url for pid in pids for url in _list_process_urls(pid)]
     if isinstance(primary, ComposeNode):
         for container in _list_outside_containers(stack):
@@ -96,7 +98,7 @@ def _is_other_program(name: str, command: list[str]) -> bool:
 
 def _list_process_urls(pid: int) -> list[str]:
     """List a process's listening ports. A worker without any, as in Node.js, has those of its parent."""
-    with contextlib.suppress(psutil.Error):
+    with OptionalReading():
         worker = psutil.Process(pid)
         for process in (worker, *worker.parents()[:1]):
             if not _may_be_backend(process) or process.exe() != worker.exe():
@@ -163,7 +165,7 @@ def _has_connection(container: Container, primary: Node, client_pids: Collection
 
 
 def _runs_in(container: Container, pid: int) -> bool:
-    with contextlib.suppress(OSError):
+    with OptionalReading():
         return str(container.id) in procfs.read_proc_file(f"/proc/{pid}/cgroup").decode()
     return False
 
@@ -172,7 +174,7 @@ def _read_peers(pid: int) -> list[tuple[str, int]]:
     """Read the remote addresses of the connections that leave a process's network namespace."""
     rows: list[list[str]] = []
     for table in ("tcp", "tcp6"):
-        with contextlib.suppress(OSError):
+        with OptionalReading():
             rows += map(str.split, Path(f"/proc/{pid}/net/{table}").read_text().splitlines())
     peers = [_parse_proc_address(remote) for _, _, remote, state, *_ in rows if state == _ESTABLISHED]
     return [peer for peer in peers if not ipaddress.ip_address(peer[0]).is_loopback]
