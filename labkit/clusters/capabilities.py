@@ -152,7 +152,10 @@ class SupportsUsageMetrics(Protocol):
 
     @property
     def unmeasured_metrics(self) -> Mapping[str, str]:
-        """The reason for each field of ResourceUsage that cannot be measured on this node."""
+        """The reason for each field of ResourceUsage that cannot be measured on this node.
+
+        It must not raise, because `isinstance` evaluates it on Python 3.11. The samples report a failed reading.
+        """
         ...
 
     def read_resource_usage(self) -> ResourceUsage:

@@ -16,7 +16,6 @@ from typing import Any, cast
 
 import psycopg
 
-from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters import sql, subscriptions
 from labkit.clusters.capabilities import NodeControl, SupportsOnDemandUsageMetrics, SupportsUsageMetrics
 from labkit.clusters.node import Node
@@ -102,10 +101,9 @@ class ResourceUsageProbe(DescriptiveProbe):
     def __init__(self, node: str, control: SupportsUsageMetrics, *, fresh: bool = False) -> None:
         self.node, self._control = node, control
         self._on_demand = control if fresh and isinstance(control, SupportsOnDemandUsageMetrics) else None
-        with OptionalReading():  # The samples report the failure.
-            self.not_measured = {
-                USAGE_METRICS.get(name, name): reason for name, reason in control.unmeasured_metrics.items()
-            }
+        self.not_measured = {
+            USAGE_METRICS.get(name, name): reason for name, reason in control.unmeasured_metrics.items()
+        }
 
     async def is_subject_gone(self, error: Exception) -> bool:
         if not isinstance(error, ClusterError):

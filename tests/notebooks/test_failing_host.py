@@ -32,7 +32,7 @@ def test_main_report():
     options = [word for value in values for word in ("-p", value)]
     run_on_failing_host(LABKIT, "run", "read-scaling", "-f", PROJECT / "configs/experiments/report.yaml", *options)
     run = labkit.open_run("latest")
-    assert REASON in (run.path / "report.html").read_text()
+    assert REASON in (run.path / "derived/report.html").read_text()
     assert sum(REASON in warning.phrase for warning in run.answer.doubts) == 1
     assert "machine" not in set(labkit.frames.saturation(run)["kind"])
 

@@ -9,6 +9,8 @@ import io
 import os
 import re
 import sys
+import threading
+import time
 
 import docker
 import psutil
@@ -37,11 +39,14 @@ READINGS = {
     (PROCESS, "memory_info"): ("generator", "memory_bytes"),
     (PROCESS, "status"): ("pg1", "cpu_seconds_total"),
     "/proc/loadavg": ("host", "runnable"),
+    "/proc/N/io": ("pg1", "read_bytes_total"),
     "/proc/N/statm": ("pg1", "memory_bytes"),
     "/proc/N/task/N/schedstat": ("pg1", "load_seconds_total"),
     **{(psutil, name): None for name in ("cpu_count", "disk_usage", "net_if_addrs", "process_iter")},
     (PROCESS, "cmdline"): None,
 }
+# These also identify a server's process, which labkit must do before it asks for the node's role.
+IDENTIFYING = ("/proc/N/cmdline", "/proc/N/stat", (PROCESS, "cmdline"), (PROCESS, "status"))
 
 
 @contextlib.contextmanager
@@ -115,8 +120,12 @@ def check_failure_is_named_once(run, kind="InjectedFailure"):
 def test_each_reading_fails_from_the_start(lab, undisturbed):
     for reading, series in undisturbed[1].items():
         print(reading)
+        if reading in IDENTIFYING:
+            with failing(reading), pytest.raises(RuntimeError, match=TEXT):
+                labkit.load_test(lab, "get-user", duration_s=0.5, **LOAD)
+            continue
         with failing(reading):
-            run = labkit.load_test(lab, "get-user", duration_s=0.3, **LOAD)
+            run = labkit.load_test(lab, "get-user", duration_s=0.5, **LOAD)
         check_load_is_intact(run)
         assert run.record.host.memory_bytes == pytest.approx(psutil.virtual_memory().total, rel=0.01)
         assert list_series(undisturbed[0]) - list_series(run) <= list_failed_series(run)
@@ -189,25 +198,42 @@ def raise_engine_error(*_, **__):
 def test_dockers_statistics_and_events_fail(stack, monkeypatch, request_name, raise_error, is_from_start):
     is_broken, original = is_from_start, getattr(docker.APIClient, request_name)
 
-    def pass_until_broken(stream):
-        with contextlib.closing(stream):
-            for item in stream:
-                yield raise_error() if is_broken else item
+    opened, broken = threading.Event(), threading.Event()
+
+    class Stream:
+        def __init__(self, items):
+            self.items, self.close = items, items.close
+
+        def __iter__(self):
+            return self
+
+        def __next__(self):
+            item = next(self.items)
+            raise_if_broken()
+            return item
+
+    def raise_if_broken():
+        if is_broken:
+            broken.set()
+            raise_error()
 
     def request(*arguments, **options):
-        response = raise_error() if is_broken else original(*arguments, **options)
-        return response if isinstance(response, dict) else pass_until_broken(response)
+        raise_if_broken()
+        response = original(*arguments, **options)
+        opened.set()
+        return response if isinstance(response, dict) else Stream(response)
 
     monkeypatch.setattr(docker.APIClient, request_name, request)
-    with labkit.background_load(labkit.compose(stack.name), "SELECT 1", **LOAD) as load:
-        load.wait_for_acknowledged(100)
+    with labkit.background_load(labkit.compose(stack.name, service="db-master"), "SELECT 1", **LOAD) as load:
+        assert is_from_start or opened.wait(60)
         is_broken = True
         if request_name == "events":  # This signal causes an event, and has no effect.
             stack.compose("kill", "--signal=CONT", "db-master")
         else:
             wanted = {(name, "memory_bytes") for name in ("db-master", "postgres-exporter")}
             wait_until(lambda: wanted <= list_failed_series(load.run), 60, "the failures", interval_s=0.2)
-        load.wait_for_acknowledged(100)
+        assert broken.wait(60)
+        time.sleep(1)  # The load goes on after the failure.
     check_load_is_intact(load.run)
     check_failure_is_named_once(load.run, "InjectedFailure" if raise_error is fail else "ClusterError")
     assert load.run.passed, load.run.problem
@@ -219,6 +245,6 @@ def test_a_container_whose_statistics_hang_was_not_down(stack, monkeypatch):
         await asyncio.sleep(600)
 
     monkeypatch.setattr(ContainerProbe, "read", hang)
-    run = labkit.load_test(labkit.compose(stack.name), "SELECT 1", duration_s=1, **LOAD)
+    run = labkit.load_test(labkit.compose(stack.name, service="db-master"), "SELECT 1", duration_s=1, **LOAD)
     check_load_is_intact(run)
     assert "postgres-exporter" in {event.node for event in run.events_of(ProbeLate)}

@@ -19,6 +19,8 @@ def fail(*_, **__):
 
 def fail_to_open(event, arguments):
     if event == "open" and str(arguments[0]).startswith((*FILES, *FOLDERS)):
+        if sys._getframe(1).f_globals["__name__"].startswith("pandas."):  # It reads the CPU quota for its own threads.
+            raise OSError("the system call failed")
         fail()
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from labkit._internal import files, paths
 from labkit._internal.number_formatting import MIB
+from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.capabilities import MIN_CPUS, KernelReader, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.operation_events import mark_effect
@@ -185,9 +186,10 @@ class ContainerControl:
 
     @property
     def unmeasured_metrics(self) -> Mapping[str, str]:
-        if not self.running():
-            return {}
-        return stats.explain_unmeasured_metrics(self._drop_uncounted_io(self._stats.newest_reading()))
+        with OptionalReading():
+            if self.running():
+                return stats.explain_unmeasured_metrics(self._drop_uncounted_io(self._stats.newest_reading()))
+        return {}
 
     def _drop_uncounted_io(self, reading: stats.StatsReading) -> stats.StatsReading:
         """Remove empty I/O statistics if cgroup v2 lacks the io controller: they do not mean 0 bytes then."""

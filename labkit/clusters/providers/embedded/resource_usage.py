@@ -217,10 +217,9 @@ def explain_unmeasured_metrics(pid: int | None) -> dict[str, str]:
 
     Without `pid`, only the limits of the operating system are known.
     """
-    with OptionalReading() as reading:
-        reason = _explain_missing_io_counters(pid or os.getpid())
-    if reason := reading.failure or reason:
-        return UNMEASURED_METRIC_REASONS | {"read_bytes": reason, "written_bytes": reason}
+    with OptionalReading():  # The samples report an unexpected failure.
+        if reason := _explain_missing_io_counters(pid or os.getpid()):
+            return UNMEASURED_METRIC_REASONS | {"read_bytes": reason, "written_bytes": reason}
     return UNMEASURED_METRIC_REASONS
 
 

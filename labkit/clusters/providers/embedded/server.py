@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 
 from labkit._internal import files
+from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
@@ -327,7 +328,9 @@ class EmbeddedServer:
 
     @property
     def unmeasured_metrics(self) -> Mapping[str, str]:
-        return resource_usage.explain_unmeasured_metrics(self.pid())
+        with OptionalReading():
+            return resource_usage.explain_unmeasured_metrics(self.pid())
+        return {}
 
     def read_resource_usage(self) -> ResourceUsage:
         """Return the resource usage of the server's processes so far. Raises ClusterError if it is not running."""
