@@ -22,6 +22,7 @@ from pathlib import Path
 import psutil
 
 from labkit._internal import interrupts, open_files
+from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.system import procfs, shared_memory
 from labkit.clusters.system.external_commands import FIXED_LOCALE, run_without_terminal
@@ -120,6 +121,22 @@ def find_postmaster(data: Path) -> psutil.Process | None:
         if process is not None and str(data) in process.cmdline():
             return process
     return None
+
+
+def find_postmaster_to_observe(data: Path) -> psutil.Process | None:
+    """Return the postmaster as `find_postmaster` does, but only for reading its state. Never signal the result.
+
+    If its command line cannot be read, recognise it by its working directory. Raise if that fails too, so that a failed
+    reading never means that the server has stopped.
+    """
+    with OptionalReading():
+        return find_postmaster(data)
+    pid = read_postmaster_pid(data)
+    if pid and (process := _find_live_process(pid)):
+        with OptionalReading():
+            if process.name() == "postgres" and data.samefile(retry_as_owner(pid, process.cwd)):
+                return process
+    return find_postmaster(data)
 
 
 def read_postmaster_pid(data: Path) -> int | None:

@@ -45,8 +45,8 @@ READINGS = {
     **{(psutil, name): None for name in ("cpu_count", "disk_usage", "net_if_addrs", "process_iter")},
     (PROCESS, "cmdline"): None,
 }
-# These also identify a server's process, which labkit must do before it asks for the node's role.
-IDENTIFYING = ("/proc/N/cmdline", "/proc/N/stat", (PROCESS, "cmdline"), (PROCESS, "status"))
+# These also show whether a server runs, which labkit must know before it asks for the node's role.
+IDENTIFYING = ("/proc/N/stat", (PROCESS, "status"))
 
 
 @contextlib.contextmanager

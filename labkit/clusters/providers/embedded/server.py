@@ -130,7 +130,7 @@ class EmbeddedServer:
         return process.pid if process else None
 
     def running(self) -> bool:
-        return self.pid() is not None
+        return processes.find_postmaster_to_observe(self.state.data_directory) is not None
 
     def start(self) -> None:
         """Start the server in its previous role, without waiting until it accepts connections (`Node.wait_ready`).
@@ -309,7 +309,7 @@ class EmbeddedServer:
 
     def is_paused(self) -> bool:
         with contextlib.suppress(psutil.NoSuchProcess):
-            process = processes.find_postmaster(self.state.data_directory)
+            process = processes.find_postmaster_to_observe(self.state.data_directory)
             return process is not None and process.status() == psutil.STATUS_STOPPED
         return False
 
@@ -320,7 +320,9 @@ class EmbeddedServer:
         processes.signal_all(members[::-1], signal.SIGCONT)
 
     def describe_location(self) -> Mapping[str, str | int | None]:
-        return {"pid": self.pid(), "data_directory": str(self.state.data_directory), "log": str(self.state.log_file)}
+        process = processes.find_postmaster_to_observe(self.state.data_directory)
+        pid = process.pid if process else None
+        return {"pid": pid, "data_directory": str(self.state.data_directory), "log": str(self.state.log_file)}
 
     def log_tail(self, lines: int = 20) -> str:
         """Return the last lines of the server log; empty if there are none."""
@@ -330,7 +332,7 @@ class EmbeddedServer:
     def unmeasured_metrics(self) -> Mapping[str, str]:
         with OptionalReading():
             return resource_usage.explain_unmeasured_metrics(self.pid())
-        return {}
+        return resource_usage.explain_unmeasured_metrics(None)
 
     def read_resource_usage(self) -> ResourceUsage:
         """Return the resource usage of the server's processes so far. Raises ClusterError if it is not running."""
