@@ -9,6 +9,7 @@ from typing import Literal
 from labkit._internal import paths
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.frames.block_timeline import tabulate_operations
+from labkit.course.sync_rep_waits import count_waiting_commits
 from labkit.errors import RunError
 from labkit.kit.measuring.notebook_runs import SERIES_NAMES
 from labkit.results import run_labels
@@ -27,10 +28,16 @@ def name_mode(mode: str) -> str:
 
 def read_mode(run: Run) -> str:
     """Return the primary's replication mode at the start of a run, such as "ANY 1"; "" if it was not recorded."""
+    names = read_standby_names(run)
+    return "" if names is None else str(SyncReplicationSetting.from_standby_names(names))
+
+
+def read_standby_names(run: Run) -> str | None:
+    """Return the primary's synchronous_standby_names at the start of a run; None if it was not recorded."""
     for node in run.record.nodes:
         if node.role == "primary" and (names := node.settings.get("synchronous_standby_names")) is not None:
-            return str(SyncReplicationSetting.from_standby_names(names))
-    return ""
+            return names
+    return None
 
 
 def find_isolation_s(run: Run) -> tuple[float, float] | None:
@@ -43,8 +50,11 @@ def find_isolation_s(run: Run) -> tuple[float, float] | None:
     return float(losses.max()), float(kills.min())
 
 
-def judge_isolated_commits(run: Run, mode: str) -> Literal["went on", "stopped", ""]:
-    """Return what the mode made commits do after the last disconnection; "" if the run does not show it."""
+def judge_isolated_commits(run: Run, mode: str) -> Literal["went on", "stopped", "waited", ""]:
+    """Return what the mode made commits do after the last disconnection; "" if the run does not show it.
+
+    Commits "waited" if sessions were seen in SyncRep, but some responses still arrived.
+    """
     if (isolation := find_isolation_s(run)) is None:
         return ""
     isolated_s, kill_s = isolation
@@ -56,7 +66,10 @@ def judge_isolated_commits(run: Run, mode: str) -> Literal["went on", "stopped",
     had_time_to_commit = kill_s - from_s > max(_MIN_STALL_S, 2 * acknowledged["latency_ms"].median() / 1000)
     # A commit whose wait a timeout has cancelled is acknowledged long after it was sent.
     acknowledged_s = acknowledged["second"] + acknowledged["latency_ms"] / 1000
-    return "stopped" if had_time_to_commit and not acknowledged_s.between(from_s, kill_s).any() else ""
+    has_waiting_commits = count_waiting_commits(run) > 0
+    if acknowledged_s.between(from_s, kill_s).any():
+        return "waited" if has_waiting_commits else ""
+    return "stopped" if has_waiting_commits or had_time_to_commit else ""
 
 
 def describe_isolated_commits(run: Run, mode: str) -> str:
@@ -64,6 +77,7 @@ def describe_isolated_commits(run: Run, mode: str) -> str:
     return {
         "went on": "Without a replica, commits went on until the kill.",
         "stopped": "Without a replica, commits stopped, which is the price of synchronous replication.",
+        "waited": "Without a replica, commits waited, which is the price of synchronous replication.",
     }.get(judge_isolated_commits(run, mode), "")
 
 
@@ -89,9 +103,14 @@ def cite_other_mode(cluster_name: str, mode: str) -> str:
                 continue
             audit = run.audits().query("leading").iloc[0]
             lost = f"{audit['lost']:,} of {audit['acknowledged']:,} acknowledged rows"
-            cause = ", with the stale replica promoted" if audit["node"] in _list_disconnected(run)[:-1] else ""
+            cause = ", with the stale replica promoted" if is_stale_replica(run, audit["node"]) else ""
             return f"In a separate run on {audit['time']:%Y-%m-%d}{cause}, {name_mode(other)} lost {lost}."
     return ""
+
+
+def is_stale_replica(run: Run, node_name: str) -> bool:
+    """Return whether a replica was disconnected before another one during a run."""
+    return node_name in _list_disconnected(run)[:-1]
 
 
 def _list_disconnected(run: Run) -> list[str]:

@@ -30,6 +30,7 @@ from labkit.clusters.providers.provider_metadata import (
 )
 from labkit.clusters.system import local_ports
 from labkit.course import kill_finding, lab_report, memory_limit, read_finding
+from labkit.course.control_experiment import ControlExperiment, build_loss_finding
 from labkit.course.lab_parameters import LAB_PARAMETERS, LabParameters, OwnStackLab
 from labkit.course.own_stack import example_stack
 from labkit.course.own_stack.example_stack import DEFAULT_URL
@@ -38,6 +39,7 @@ from labkit.errors import BadInput, ClusterError, LabkitError, LoadError
 from labkit.experiments import catalogue
 from labkit.kit.measuring import notebook_runs
 from labkit.kit.parameters.base import FailIf
+from labkit.kit.row_audit import RowAudit
 from labkit.results.store import Run
 
 _RESERVATIONS: dict[tuple[ProviderName, str], _Reservation] = {}
@@ -125,8 +127,24 @@ class LabJob:
         display_outputs(read_finding.chart_comparisons(runs).to_cell_outputs())
         display_outputs(build_cpu_shares_chart(runs).to_cell_outputs())
 
+    def plan_control(self, mode: str) -> ControlExperiment:
+        """Return lab 2's control for an experiment in `mode`: "ANY 1" for "async", and otherwise "async".
+
+        The control has a `mode`, and a `label` for its load, which `labkit.collect` and `fail_if` ignore. Use it in a
+        with-block, and set its `run` and `audit` there. An error in that block is not raised; `show_losses` reports it.
+        """
+        return ControlExperiment("ANY 1" if mode == "async" else "async")
+
+    def show_losses(self, run: Run, audit: RowAudit, control: ControlExperiment, details: Sequence[str]) -> None:
+        """Display lab 2's finding: the lost rows of `run` and of the control, the sentences `details`, and a table.
+
+        If the control was skipped, the finding cites the newest stored kill in the other mode.
+        """
+        kernel_page.warn_if_outdated()
+        display_outputs(build_loss_finding(run, audit, control, details, self._key[1]))
+
     def label_kill(self, mode: str) -> str:
-        """Return the label by which `describe_kill` later finds a write load in this replication mode."""
+        """Return the label by which a later finding cites a write load in this replication mode."""
         return kill_finding.label_kill(self._key[1], mode)
 
     def describe_kill(self, run: Run, mode: str) -> list[str]:

@@ -195,16 +195,20 @@ class FailoverLab(_LabThatKills):
     passed_on_if_none = ("vus",)
     report_labels: ClassVar = {
         "mode": "replication mode",
+        "control": "control in the other mode",
         "vus": "writers (virtual users)",
         "duration_s": "seconds of writing before any failure",
         "lag_s": "seconds of writing after each disconnection",
     }
     setup_parameters = ("provider", "mode")
+    added_parameters = ("control",)
+    without_spelling_check = ("control",)
     load_options: ClassVar = {"writes": ("vus",)}
     variables_changed_by_load = ("replicas",)
 
     cluster_name: str = "lab-quorum-failover"
     mode: Literal["ANY 1", "FIRST 1", "async"] = "ANY 1"
+    control: bool = True
     vus: int = _load_option("vus", 10, low=1)
     duration_s: float = _load_option("duration_s", 5, low=0)
     lag_s: float = _load_option("duration_s", 0.5, low=0)

@@ -40,6 +40,14 @@ def build_finding_list(lines: Mapping[str, str], runs: Mapping[str, Run]) -> Cel
     return build_html_output(*warnings, tag("ul", items))
 
 
+def build_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> CellOutput:
+    """Render a table of texts for a finding."""
+    header = tag("thead", tag("tr", [tag("th", column) for column in columns]))
+    body = tag("tbody", [tag("tr", [tag("td", text) for text in row]) for row in rows])
+    lines = [" | ".join(row) for row in (columns, *rows)]
+    return CellOutput({"text/html": str(tag("table", header, body)), "text/plain": "\n".join(lines)})
+
+
 def name_unreliable_runs(runs: Mapping[str, Run]) -> list[str]:
     """Return a sentence that names the runs which are invalid or read from a stale replica; empty if there are none."""
     answers, clauses = {name: run.answer for name, run in runs.items()}, []

@@ -5,10 +5,13 @@ from __future__ import annotations
 import difflib
 import json
 import re
+from pathlib import Path
 
 from labkit.course import outline
 
 _NUMBERED_ID = re.compile(r"cell-\d+")  # cell-07; saved copies have numbers that the current lab lacks
+_REPLACED_CELLS = Path(__file__).with_name("replaced_cells.json")
+"""The code cells that saved copies still have, but that the current labs have rewritten, by the lab's number."""
 
 
 class LabCells:
@@ -17,6 +20,7 @@ class LabCells:
     def __init__(self, lab: int) -> None:
         notebook = json.loads(outline.list_lab_notebooks()[lab - 1].read_text(encoding="utf-8"))
         code_cells = [cell for cell in notebook["cells"] if cell["cell_type"] == "code"]
+        code_cells += json.loads(_REPLACED_CELLS.read_text(encoding="utf-8")).get(str(lab), [])
         self._ids_by_code: dict[str, str] = {"".join(cell["source"]): cell["id"] for cell in code_cells}
 
     def has_id(self, cell_id: str) -> bool:

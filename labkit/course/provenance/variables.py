@@ -7,6 +7,7 @@ import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from labkit.course.control_experiment import ControlExperiment
 from labkit.kit.background_run import BackgroundRun
 from labkit.kit.parameters.notebook_parameters import list_variable_names
 from labkit.results.store import Run
@@ -44,7 +45,9 @@ def _parse_statement(statement: ast.stmt) -> Statement:
 
 
 def find_held_runs(value: object) -> Iterator[Run]:
-    """Yield the runs in a value: a run, a background load, or a dict or list of them."""
+    """Yield the runs in a value: a run, a background load, a dict or list of them, or lab 2's control."""
+    if isinstance(value, ControlExperiment):
+        value = value.run
     if isinstance(value, dict):
         items = iter(value.values())
     else:

@@ -20,6 +20,8 @@ SERIES_NAMES: dict[str, str] = {}
 """The names to use in the column `series` for those run labels that differ between the jobs of a sweep."""
 LABELS_WITHOUT_VERDICT: set[str] = set()
 """The labels of a lab's optional loads, to which its parameter `fail_if` does not apply."""
+LABELS_WITHOUT_RECORD: set[str] = set()
+"""The labels of the loads that get no rows in `labkit.collect`, such as lab 2's control."""
 _FINISHED: list[Path] = []
 _UNRECORDED: list[Path] = []
 _OPEN_RUNS = WeakValueDictionary[Path, Run]()  # a Run caches its frames, so it is reused, but not kept alive
@@ -38,7 +40,7 @@ def list_finished_runs() -> list[Path]:
 
 def record_after_cell(run: Run) -> None:
     """Record the run's results in the notebook when the current cell ends. Do nothing outside a Jupyter kernel."""
-    if (shell := get_kernel_shell()) is None:
+    if (shell := get_kernel_shell()) is None or run.label in LABELS_WITHOUT_RECORD:
         return
     _OPEN_RUNS[run.path] = run
     _UNRECORDED.append(run.path)

@@ -1,0 +1,102 @@
+"""Lab 2's control, which is the same fault in the other replication mode, and the finding that compares both."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from labkit._internal.progress import print_notice
+from labkit.analysis.charts.notebook_output import CellOutput
+from labkit.course import kill_finding, lab_report
+from labkit.errors import LabkitError
+from labkit.kit.measuring import notebook_runs
+from labkit.kit.row_audit import RowAudit
+from labkit.results.store import Run
+
+_COLUMNS = ("experiment", "synchronous_standby_names", "acknowledged rows", "lost rows", "commits without a replica")
+
+
+@dataclass
+class ControlExperiment:
+    """The control's plan and results. The lab sets `run` and `audit` in a with-block, which records any `failure`."""
+
+    mode: str
+    run: Run | None = None
+    audit: RowAudit | None = None
+    failure: str = ""
+
+    @property
+    def label(self) -> str:
+        return f"lab 2 control {self.mode}"
+
+    @property
+    def runs(self) -> dict[str, Run]:
+        """The control's run, by its name in warnings; empty if the control was skipped or has failed."""
+        return {"control": self.run} if self.run is not None and not self.failure else {}
+
+    def __enter__(self) -> None:
+        notebook_runs.LABELS_WITHOUT_VERDICT.add(self.label)
+        notebook_runs.LABELS_WITHOUT_RECORD.add(self.label)
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+        if error is None:
+            print_notice(f"The control has finished. {self.audit}")
+            return False
+        if not isinstance(error, Exception):
+            self.failure = "it was interrupted"
+            return False
+        reason = error.reason if isinstance(error, LabkitError) else f"{type(error).__name__}: {error}"
+        self.failure = reason.partition("\n")[0].rstrip(".: ") or type(error).__name__
+        print_notice(f"The control failed, and the lab goes on without it: {error}", stderr=True)
+        return True
+
+
+@dataclass(frozen=True)
+class _AuditedKill:
+    name: str
+    run: Run
+    audit: RowAudit
+
+    @property
+    def mode(self) -> str:
+        return kill_finding.read_mode(self.run)
+
+    @property
+    def conditions(self) -> str:
+        is_stale = kill_finding.is_stale_replica(self.run, self.audit.node)
+        return kill_finding.name_mode(self.mode) + (" and the stale replica promoted" if is_stale else "")
+
+    @property
+    def loss(self) -> str:
+        return f"{self.audit.lost:,} of {self.audit.acknowledged:,}"
+
+    def format_row(self) -> list[str]:
+        setting = kill_finding.read_standby_names(self.run) or "empty (asynchronous)"
+        commits = kill_finding.judge_isolated_commits(self.run, self.mode) or "not observed"
+        return [self.name, setting, f"{self.audit.acknowledged:,}", f"{self.audit.lost:,}", commits]
+
+
+def build_loss_finding(
+    run: Run, audit: RowAudit, control: ControlExperiment, details: Sequence[str], cluster_name: str
+) -> list[CellOutput]:
+    """Render lab 2's finding, whose first sentence has the lost rows of both experiments, and their table."""
+    by_hand, runs = _AuditedKill("by hand", run, audit), {"write load": run, **control.runs}
+    result = f"With {by_hand.conditions}, {by_hand.loss} acknowledged rows were lost"
+    details = [*(f"The count of {audit.lost:,} is uncertain: {warning}." for warning in audit.warnings), *details]
+    details.append(kill_finding.describe_isolated_commits(run, by_hand.mode))
+    if control.failure:
+        first = f"{result}; the control with {kill_finding.name_mode(control.mode)} failed."
+        return [lab_report.build_finding([first, *details, f"The control's error was: {control.failure}."], runs)]
+    if control.run is None or control.audit is None:
+        citation = kill_finding.cite_other_mode(cluster_name, by_hand.mode)
+        return [lab_report.build_finding([f"{result}.", *details, citation], runs)]
+    other = _AuditedKill("control", control.run, control.audit)
+    sentences = [
+        f"{result}; with {other.conditions}, {other.loss} were lost.",
+        f"The steps of this report show the experiment by hand, with {kill_finding.name_mode(by_hand.mode)}.",
+        *details,
+        "The control had the same load and fault on a fresh cluster, and labkit promoted its freshest replica.",
+        *(f"The control's count is uncertain: {warning}." for warning in other.audit.warnings),
+    ]
+    table = lab_report.build_table(_COLUMNS, [by_hand.format_row(), other.format_row()])
+    return [lab_report.build_finding(sentences, runs), table]
