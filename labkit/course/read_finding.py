@@ -120,9 +120,11 @@ def chart_loads(loads_by_query: Mapping[str, Sequence[ComparedLoad]]) -> Chart:
             throughput.append(_build_bar(label, tone, loads[0], load, "requests_per_s"))
             latency.append(replace(_build_bar(label, tone, loads[0], load, "p50_ms"), small=p99))
     runs = [run for loads in loads_by_query.values() for load in loads for run in load.runs]
-    setup = " or ".join(dict.fromkeys(map(describe_load, runs)))
+    sizes = set(map(describe_load, runs))
+    notes = list(sizes) if len(sizes) == 1 else []  # The subtitle must hold for every bar.
     if any(map(disturbed_blocks, runs)):
-        setup += "; disturbed, see warnings"
+        notes.append("disturbed, see warnings")
+    setup = "; ".join(filter(None, notes))
     has_intervals = any(bar.low is not None for bar in throughput)
     whiskers = "whiskers: 95 % CI of the change" if has_intervals else "no confidence intervals"
     return SideBySideCharts(

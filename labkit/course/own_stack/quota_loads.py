@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice
 from labkit.analysis.frames import compared_loads
 from labkit.analysis.report.side_by_side_table import format_usage
@@ -14,7 +15,7 @@ from labkit.clusters.providers.compose import saved_settings
 from labkit.course.own_stack import capacity, read_check
 from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.lab_project import READ_TARGETS, get_primary_name
-from labkit.course.own_stack.read_comparison import QUERIES, get_load_facts, store_load_facts
+from labkit.course.own_stack.read_comparison import QUERIES, get_load_facts, list_replica_names, store_load_facts
 from labkit.course.own_stack.read_loads import ReadLoad, ReadLoads
 from labkit.course.read_finding import is_valid
 from labkit.errors import Declined, LabkitError, RunNotFound
@@ -42,7 +43,7 @@ class QuotaLoad(ReadLoad):
     """The arguments of the `load_test` that runs while the nodes are limited."""
 
 
-def plan_quota(first_loads: Mapping[str, Run]) -> QuotaPlan:
+def plan_quota(first_loads: Mapping[str, Run], replicas: int = 0) -> QuotaPlan:
     """Plan the comparison from the loads before the move, by query. Raises Declined if a quota would show nothing."""
     loads = {query: compared_loads.list_loads(run)[0] for query, run in first_loads.items()}
     percents = {query: load.read_figure(get_primary_name(load.run), "cpu_percent") for query, load in loads.items()}
@@ -62,7 +63,10 @@ def plan_quota(first_loads: Mapping[str, Run]) -> QuotaPlan:
     # A backend that is slow even when idle needs more users, or they would limit the replicas before the quota does.
     needed_users = round(served_per_s * idle_latency_s)
     fitting_users = max(needed_users, capacity.suggest_users(served_per_s * cpus / used_cpus, duration_s))
-    return QuotaPlan(query, cpus, min(load.run.parameter("vus", int), fitting_users), duration_s)
+    users = min(load.run.parameter("vus", int), fitting_users)
+    if users < replicas:  # A user has one request in flight.
+        raise Declined(f"it would have only {format_quantity(users, 'user')}, too few to keep {replicas} replicas busy")
+    return QuotaPlan(query, cpus, users, duration_s)
 
 
 class QuotaLoads(ReadLoads):
@@ -119,7 +123,7 @@ class QuotaLoads(ReadLoads):
             print_notice("No load with a CPU quota has followed the first loads, so there is none after the move.")
             return None
         self._store_skip_reason("")
-        plan = plan_quota(first_loads)
+        plan = plan_quota(first_loads, len(stack.replicas()))
         request = self.wait_for_backend(api.define_reads)[QUERIES.index(plan.query)]
         served_by = read_check.find_serving_nodes(stack, [request])["served_by"].iloc[0]
         if served_by in READ_TARGETS.values() and served_by != READ_TARGETS[step]:
@@ -151,7 +155,7 @@ class QuotaLoads(ReadLoads):
         if self._may_limit_nodes():
             return ""
         try:
-            plan = plan_quota(first_loads)
+            plan = plan_quota(first_loads, len(list_replica_names(first_loads[QUERIES[0]])))
         except Declined:
             return ""
         return (

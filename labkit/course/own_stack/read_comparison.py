@@ -33,6 +33,7 @@ Pair = Mapping[str, Mapping[str, Run]]
 """The runs of one pair of loads, by step and query."""
 SERVING_SHARE = 0.8  # below 1, because an idle session reports the last scans of an earlier load up to 10 s late
 _MIN_NODE_SHARE = 0.1  # of a load's table scans; a node with less has served only health checks or the like
+_MAX_IDLE_SHARE = 0.02  # of the replicas' table scans; above 0, because a health check may scan a table
 _FEW_REQUESTS = 100  # Below this, a single request changes the result by over 1 %.
 _FACTS_FIELD = "lab_4"
 _MAX_ROW_CHANGE = 0.01  # the lab's own checks register some users
@@ -129,6 +130,8 @@ class ReadComparison:
         users = format_quantity(self.pairs[-1]["after"][QUERIES[0]].parameter("vus", int), "user")
         move = "the move to the replicas" if self._has_moved_to_replicas() else "the move"
         clauses = [f"After {move}, with {users}, {described}"]
+        if idle := self._describe_idle_replicas():
+            clauses.append(idle)
         if valid and not any(estimate_change(before, after, "requests_per_s").interval for before, after in valid):
             clauses.append(f"there is no confidence interval from {format_quantity(len(self.pairs), 'pair')} of loads")
         if self.list_warnings():
@@ -140,6 +143,16 @@ class ReadComparison:
     def _has_moved_to_replicas(self) -> bool:
         """Return whether the samples show that a replica served each query after the move."""
         return all(_find_serving_nodes(after) - {get_primary_name(after.run)} for _, after in self._loads.values())
+
+    def _describe_idle_replicas(self) -> str:
+        """Name the replicas that served neither query after the move, although others did; otherwise return ""."""
+        runs = self.runs_by_step["after"]
+        if not self._has_moved_to_replicas() or not (idle := set.intersection(*map(_find_idle_replicas, runs))):
+            return ""
+        serving = sorted({name for run in runs for name in list_replica_names(run)} - idle)
+        percents = self.tabulate_scans()["after"]
+        shares = join_with_and(f"{name} had {percents[name]} %" for name in sorted(idle))
+        return f"of the replicas, only {join_with_and(serving)} served the reads ({shares} of the table scans)"
 
     def _find_added_connections(self) -> dict[str, tuple[float, float]]:
         """Return the connections before and after the move, for each query with a clear increase."""
@@ -225,13 +238,31 @@ def _find_serving_nodes(load: ComparedLoad) -> set[str]:
     return set(scans.index[scans > _MIN_NODE_SHARE * scans.sum()])
 
 
+def list_replica_names(run: Run) -> list[str]:
+    return [node.name for node in run.record.nodes if node.role == "replica"]
+
+
+def _find_idle_replicas(run: Run) -> set[str]:
+    """Return the replicas with hardly any of the replicas' table scans; none unless all were sampled."""
+    replicas = list_replica_names(run)
+    if any(_read_scan_counter(run, name).count() < 2 for name in replicas):
+        return set()
+    scans = count_scans(run)
+    threshold = _MAX_IDLE_SHARE * sum(scans[name] for name in replicas)
+    return {name for name in replicas if scans[name] < threshold}
+
+
 def _count_serving_connections(load: ComparedLoad) -> float:
     """Return the mean open connections of all serving nodes together; NaN if those nodes are unknown."""
     nodes = _find_serving_nodes(load)
     return sum(load.read_figure(node, "connections") for node in nodes) if nodes else math.nan
 
 
+def _read_scan_counter(run: Run, node: str) -> pd.Series[float]:
+    return run.samples(f"scans on {node}")["scans"]
+
+
 def count_scans(run: Run) -> pd.Series[int]:
     """Return each node's table scans during a load that has sampled them as "scans on NODE"."""
-    counters = {node.name: run.samples(f"scans on {node.name}")["scans"] for node in run.record.nodes}
+    counters = {node.name: _read_scan_counter(run, node.name) for node in run.record.nodes}
     return pd.Series({name: int(counter.diff().clip(lower=0).sum()) for name, counter in counters.items()})

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, MutableMapping
 from typing import Any
 
+import pandas as pd
+
 from labkit._internal.number_formatting import (
     join_with_and,
 )
@@ -19,6 +21,7 @@ from labkit.analysis.charts.notebook_output import build_html_output, display_ou
 from labkit.analysis.summaries.html import render_inline_code
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.compose.cluster import ComposeCluster
+from labkit.clusters.replica_lag import match_replication_rows
 from labkit.clusters.stall_diagnosis import diagnose_waiting_commits
 from labkit.course import lab_report
 from labkit.course.own_stack.discovery.backend_api import BackendApi
@@ -70,6 +73,19 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
         if cause := diagnose_waiting_commits(stack.primary()):
             print_notice(f"Warning: {cause}")
 
+    @staticmethod
+    def index_by_node(stack: Cluster, rows: pd.DataFrame) -> pd.DataFrame:
+        """Index rows of pg_stat_replication by node name, in place of their column `client_addr`.
+
+        The rows also need `application_name`. A client that is no known node keeps its address.
+        """
+        names = []
+        for address, application_name in zip(rows["client_addr"], rows["application_name"], strict=True):
+            client = "Unix socket" if pd.isna(address) else str(address)
+            nodes = match_replication_rows(stack.nodes, [{"client_addr": client, "application_name": application_name}])
+            names.append(next(iter(nodes), client))
+        return rows.drop(columns="client_addr").set_index(pd.Index(names, name="node")).sort_index()
+
     def show_limits(self, reads: ReadComparison | None = None) -> None:
         """Display each load's limit and the bars of CPU use: for the first pair, or by default before the move."""
         if reads is None:
@@ -78,6 +94,8 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
             limits, note = ReadLimits({"before": first_loads}), self._suggest_quota(first_loads)
         else:
             limits, note = ReadLimits(reads.pairs[0]), reads.describe_added_connections()
+            if len(reads.pairs) > 1:
+                display_outputs([build_html_output(f"These are the limits of pair 1 of {len(reads.pairs)}.")])
         display_outputs(limits.build_outputs([*limits.list_explanations(), note]))
 
     def show_quota_comparison(self, reads: ReadComparison) -> None:

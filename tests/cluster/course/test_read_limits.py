@@ -18,7 +18,9 @@ from labkit.course.own_stack.read_comparison import (
     ReadComparison,
     describe_node_cpu,
     describe_quota_comparison,
+    store_load_facts,
 )
+from labkit.course.read_finding import chart_comparisons
 from labkit.errors import Declined
 
 pytestmark = pytest.mark.usefixtures("lab_data")
@@ -108,6 +110,39 @@ def test_more_usable_connections_to_the_serving_nodes_are_reported(loads, monkey
     assert reads._has_moved_to_replicas() == (on != "primary")
 
 
+def test_a_replica_is_named_as_idle_only_if_it_served_neither_query():
+    with labkit.cluster(replicas=2) as cluster:
+        labkit.seed(cluster, users=1000)
+        sample = {f"scans on {node.name}": (node, SCANS) for node in cluster.nodes}
+
+        def load(query, on):
+            run = labkit.load_test(cluster, query, on=on, vus=2, duration_s=2.5, warmup_s=0, sample=sample)
+            store_load_facts(run, {"rows": 1000, "indexes": 0, "requests": 0})
+            return run
+
+        before, after = ({query: load(query, on) for query in QUERIES} for on in ("pg1", "pg2"))
+        split = after | {"search-users": load("search-users", "pg3")}
+    finding = ReadComparison([{"before": before, "after": after}]).describe_throughput()
+    assert "only pg2 served the reads (pg3 had 0 % " in finding
+    assert "served" not in ReadComparison([{"before": before, "after": split}]).describe_throughput()
+
+
+def test_rows_of_pg_stat_replication_get_the_names_of_their_nodes(lab, servers, monkeypatch):
+    rows = servers.primary().sql("SELECT client_addr, application_name FROM pg_stat_replication")
+    assert lab.index_by_node(servers, rows).to_dict("index") == {"pg2": {"application_name": "pg2"}}
+    assert lab.index_by_node(servers, rows[:0]).empty
+    unnamed = rows.assign(application_name="walreceiver")
+    assert list(lab.index_by_node(servers, unnamed).index) == ["127.0.0.1"]
+    monkeypatch.setattr(servers.node("pg2"), "list_client_addresses", lambda: ["127.0.0.1"])
+    assert list(lab.index_by_node(servers, unnamed).index) == ["pg2"]
+
+
+def test_the_subtitle_of_the_chart_gives_the_users_only_if_all_bars_share_them(loads):
+    four, eight = loads["primary", 4], loads["replicas", 8]
+    assert "4 virtual users" in chart_comparisons({"main": four})._repr_html_()
+    assert "virtual users" not in chart_comparisons({"main": eight, "quota": four})._repr_html_()
+
+
 def test_a_primary_that_still_serves_reads_is_named_with_its_cpu_use(loads):
     run = loads["all", 8]
     stated = {node: float(percent) for node, percent in re.findall(r"(pg\d) ([\d.]+) %", describe_node_cpu(run))}
@@ -162,6 +197,9 @@ def test_the_quota_is_a_third_of_the_busier_query_and_must_limit_the_primary(ser
     used_cpus = heavy.resources().query("node == 'pg1'").cpu_percent.mean() / 100
     assert (plan.query, plan.vus, plan.duration_s) == ("search-users", 4, 2.5)  # never more users
     assert plan.cpus == pytest.approx(max(0.1, used_cpus / 3), abs=0.01)
+    assert quota_loads.plan_quota({"search-users": heavy}, replicas=4) == plan
+    with pytest.raises(Declined, match="only 4 users, too few to keep 5 replicas busy"):
+        quota_loads.plan_quota({"search-users": heavy}, replicas=5)
 
 
 def test_a_failed_quota_load_neither_stops_the_lab_nor_fails_the_job(lab, servers, capsys):
