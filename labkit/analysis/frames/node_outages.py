@@ -52,6 +52,7 @@ class NodeOutage:
     is_injected: bool  # True if the cause was a recorded operation, such as `node.kill()`
     successor: str = ""  # the new primary, if the outage ended because the load moved there
     is_write_load: bool = False
+    gaps: tuple[Gap, ...] = ()  # when the node sent no response; empty if the requests do not record their node
 
     def __str__(self) -> str:
         if self.successor:
@@ -81,6 +82,7 @@ class _Downtime:
     node: str
     down_ns: int
     is_injected: bool
+    gap: Gap | None = None
 
 
 @cache_per_run
@@ -104,7 +106,9 @@ def find_outages(run: Run) -> list[NodeOutage]:
     downtimes += _find_downtimes_between_blocks(run, blocks, spans)
     for (node, is_injected), parts in group_by(downtimes, lambda part: (part.node, part.is_injected)).items():
         down_ns = min(sum(part.down_ns for part in parts), load_ns[node])
-        outages.append(NodeOutage(node, down_ns / 1e9, load_ns[node] / 1e9 if down_ns else 0.0, is_injected))
+        load_s = load_ns[node] / 1e9 if down_ns else 0.0
+        gaps = tuple(part.gap for part in parts if part.gap)
+        outages.append(NodeOutage(node, down_ns / 1e9, load_s, is_injected, gaps=gaps))
     return outages
 
 
@@ -178,7 +182,7 @@ def _measure_handover(
     if gap.length_ns < MIN_GAP_NS or not (span or is_injected):
         return None  # Two primaries are serving the load at the same time.
     down_s, load_s = gap.length_ns / 1e9, (tenure.to_ns - tenure.from_ns) / 1e9
-    return NodeOutage(tenure.node, down_s, load_s, is_injected, tenure.successor, block.workload == INSERT)
+    return NodeOutage(tenure.node, down_s, load_s, is_injected, tenure.successor, block.workload == INSERT, (gap,))
 
 
 def _measure_downtime(run: Run, block: LoadBlock, tenure: Tenure, span: _UnreachableSpan) -> _Downtime | None:
@@ -208,7 +212,7 @@ def _measure_downtime(run: Run, block: LoadBlock, tenure: Tenure, span: _Unreach
         down_since_ns = gap.from_ns
     still_down_ns = block.to_ns if outlasts_block and gap.to_ns >= block.to_ns else 0
     is_injected = _is_injected(run, span.node, down_since_ns, span.noticed_ns, still_down_ns)
-    return _Downtime(span.node, gap.length_ns, is_injected)
+    return _Downtime(span.node, gap.length_ns, is_injected, gap)
 
 
 def _find_downtimes_between_blocks(

@@ -58,10 +58,17 @@ def _describe_longest(run: Run, stalls: Sequence[_Stall]) -> str:
 
 
 def _find_matching_outage(run: Run, stall: _Stall) -> NodeOutage | None:
-    """Return an outage that covers the stall's length, of a node to which the requests were sent directly."""
+    """Return an outage that covers the stall, of a node to which the requests were sent directly."""
     service = read_block_service(run, stall.block)
-    nodes, min_down_s = {*service.successes, *service.failures}, (stall.gap.length_ns - _MIN_STALL_NS) / 1e9
-    return next((outage for outage in find_outages(run) if outage.node in nodes and outage.down_s > min_down_s), None)
+    nodes = {*service.successes, *service.failures}
+    return next((outage for outage in find_outages(run) if outage.node in nodes and _covers(outage, stall.gap)), None)
+
+
+def _covers(outage: NodeOutage, stall: Gap) -> bool:
+    """Return whether an outage was about as long as a stall or longer, and overlapped it if its times are known."""
+    overlaps = any(gap.from_ns < stall.to_ns and stall.from_ns < gap.to_ns for gap in outage.gaps)
+    is_long_enough = 1e9 * outage.down_s > stall.length_ns - _MIN_STALL_NS
+    return is_long_enough and (overlaps or not outage.gaps)
 
 
 @cache_per_run

@@ -71,3 +71,13 @@ def test_outage_is_not_repeated_as_a_stall(tmp_path, is_injected):
     run = build_run(tmp_path, [*FAST, 4, *FAST], events=events)
     for text in (str(run.answer), str(labkit.tables.side_by_side(run))):
         assert text.count("for 4.0 s") == 1
+
+
+def test_outage_at_another_time_does_not_hide_a_stall(tmp_path):
+    events = [
+        ProbeFailed(node="pg1", probe="server", reason="no answer within 2 s", t_ns=8 * SECOND),
+        ProbeRecovered(node="pg1", probe="server", t_ns=10 * SECOND),
+    ]
+    run = build_run(tmp_path, [*FAST, 4, *FAST, 3, *FAST], events=events)
+    for text in (str(run.answer), str(labkit.tables.side_by_side(run))):
+        assert text.count("down for 4.0 s") == text.count("stalled for 3.0 s") == 1
