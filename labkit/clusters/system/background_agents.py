@@ -191,7 +191,7 @@ def _find_orphans(agents: Sequence[BackgroundAgent]) -> list[psutil.Process]:
     """Return the leftover processes of killed `agents`, found by LABKIT_AGENT. PostgreSQL servers are omitted."""
     records, orphans = {str(agent.launch_record_file) for agent in agents}, []
     for process in psutil.process_iter():
-        with contextlib.suppress(psutil.Error, OSError):
+        with contextlib.suppress(*processes.UNREADABLE_PROCESS_ERRORS):
             environment = retry_as_owner(process.pid, process.environ)
             if environment.get(_OWNER_VARIABLE) in records and process.name() != _SERVER_PROGRAM:
                 orphans.append(process)

@@ -42,6 +42,12 @@ _PROGRAMS |= {
 }
 COPY_COMMAND = ("cp", "-R", "-p", "-P", "--")
 """The command that copies a new cluster's data. `find_processes_in_folder` recognizes it by these exact arguments."""
+UNREADABLE_PROCESS_ERRORS = (psutil.Error, OSError, SystemError)
+"""The errors for which a search of all processes skips one: it has exited, or access to it is denied.
+
+On macOS, psutil 7.2.2 can raise SystemError instead of AccessDenied from `cmdline`, `environ` and, for a long name,
+`name`.
+"""
 _LAUNCHED: dict[int, subprocess.Popen[bytes]] = {}
 """Servers that are children of this Python process, to be reaped when they exit."""
 _PAUSE_BEFORE_SIGNAL_S = 0.005
@@ -188,7 +194,7 @@ def find_processes_in_folder(folder: Path) -> list[psutil.Process]:
     """
     matches = []
     for pid in psutil.pids():
-        with contextlib.suppress(psutil.Error, OSError):
+        with contextlib.suppress(*UNREADABLE_PROCESS_ERRORS):
             # Filter through /proc first, which is ten times faster than psutil.
             if procfs.HAS_PROCFS and not procfs.read_cwd(pid).startswith(str(folder)):
                 continue

@@ -70,3 +70,18 @@ def test_agent_is_still_recognized_after_a_clock_adjustment(tmp_path: Path, monk
     assert agent.running()
     background_agents.kill_all_agents(tmp_path)
     assert is_gone(child)
+
+
+def test_kill_all_skips_other_processes_whose_environment_macos_denies(tmp_path, monkeypatch):
+    _, process, child = start_agent(tmp_path)
+    read_environment = psutil.Process.environ
+
+    def deny_others(self):
+        if self.pid != child.pid:
+            raise SystemError("<built-in function proc_environ> returned a result with an exception set")
+        return read_environment(self)
+
+    monkeypatch.setattr(psutil.Process, "environ", deny_others)
+    process.kill()
+    background_agents.kill_all_agents(tmp_path)
+    assert is_gone(child)

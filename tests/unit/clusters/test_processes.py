@@ -8,7 +8,7 @@ import psutil
 from fixtures.process_state import interrupt_process_start, is_gone
 
 from labkit.clusters.providers.embedded import creation
-from labkit.clusters.system import processes, server_account
+from labkit.clusters.system import processes, procfs, server_account
 from labkit.clusters.waiting import wait_until
 
 LISTENER_PROGRAM = """
@@ -45,3 +45,17 @@ def test_server_that_exits_between_two_checks_leaves_no_zombie(tmp_path):
     pid = processes.launch_detached(["sleep", "60"], server_account.get_current_account(), tmp_path / "log", tmp_path)
     processes.wait_for_exit([ExitsWhenInspected(pid)], 30, "the program")
     assert not psutil.pid_exists(pid)
+
+
+def test_search_of_a_folder_skips_other_processes_whose_command_line_macos_denies(tmp_path, monkeypatch):
+    def deny(_):
+        raise SystemError("<built-in function proc_cmdline> returned a result with an exception set")
+
+    def read_name(process):
+        return "postgres" if process.pid == server.pid else "com.apple.WebKit"  # psutil completes a name this long
+
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, cwd=tmp_path) as server, monkeypatch.context() as patch:
+        patch.setattr(procfs, "HAS_PROCFS", False)
+        patch.setattr(psutil._psplatform.Process, "name", read_name)
+        patch.setattr(psutil._psplatform.Process, "cmdline", deny)
+        assert [process.pid for process in processes.find_processes_in_folder(tmp_path)] == [server.pid]
