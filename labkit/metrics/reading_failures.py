@@ -35,6 +35,11 @@ class ReadingFailureLog:
         if (from_ns := self._open_gaps.pop((node, counter), None)) is not None:
             self._closed_gaps.append((from_ns, t_ns))
 
+    def mark_stopped(self, node: str, metrics: Iterable[str], t_ns: int) -> None:
+        """End the gaps of a process or container that is not running, and so is known to use no CPU."""
+        for counter in set(metrics).intersection(COUNTERS):
+            self.add_counter_reading(node, counter, t_ns)
+
     def list_cpu_gaps_ns(self) -> list[tuple[float, float]]:
         """List the spans from a CPU counter's last reading before a failure to its next one."""
         return [*self._closed_gaps, *((from_ns, math.inf) for from_ns in self._open_gaps.values())]

@@ -461,6 +461,8 @@ class Sampler:
         if isinstance(probe, DescriptiveProbe):
             with self._counters_lock:
                 self._reading_failures.add_failures(probe.pop_failures())
+                if isinstance(result, Exception):
+                    self._reading_failures.mark_stopped(probe.node, probe.metrics, t_ns)
         if isinstance(result, Exception):
             self._report_error(probe, result)
             return

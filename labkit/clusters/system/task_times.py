@@ -50,8 +50,7 @@ def read_process_times(pids: Iterable[int]) -> dict[int, ProcessTimes]:
 def _read_tasks(pid: int, task_ids: Iterable[int]) -> dict[int, TaskTimes]:
     tasks = {}
     for task_id in task_ids:
-        with contextlib.suppress(
-            *procfs.GONE_OR_HIDDEN, ValueError
-        ):  # the task has exited, or the kernel has no schedstat
+        # The task may have exited, or the kernel may have no schedstat.
+        with contextlib.suppress(*procfs.GONE_OR_HIDDEN, ValueError):
             tasks[task_id] = parse_schedstat(procfs.read_proc_file(f"/proc/{pid}/task/{task_id}/schedstat"))
     return tasks

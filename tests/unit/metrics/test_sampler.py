@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import sys
 import time
 
 import psutil
@@ -9,6 +10,7 @@ import pytest
 
 from labkit.errors import ClusterError
 from labkit.metrics import Sampler, sampler
+from labkit.metrics.host_probes import ProcessProbe
 from labkit.metrics.probe import TimestampedReadings
 from labkit.metrics.sampler import SampleSchedule
 from labkit.results.store import RunStore
@@ -200,3 +202,20 @@ def test_host_and_generator_metrics_match_psutil(run):
         "cpu_busy_seconds_total", "cpu_idle_seconds_total", "cpu_stolen_seconds_total",
         "speed_pieces_total", "speed_pieces_cpu_seconds_total",
     } | ({"cached_bytes", "runnable"} - set(made.not_measured.get("host", ())))  # fmt: skip
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has CPU accounting")
+def test_failed_reading_of_an_exiting_process_does_not_cost_later_cpu_usage(run):
+    errors = iter([psutil.AccessDenied()])
+
+    class Exiting(ProcessProbe):
+        async def read(self):
+            raise next(errors, ProcessLookupError())
+
+    with sampling(run, Exiting("pg9", [])) as sampled:
+        wait_until(lambda: sampled.ticks >= 3)
+        from_ns, ticks = run.now_ns(), sampled.ticks
+        wait_until(lambda: sampled.ticks >= ticks + 5)
+        to_ns = run.now_ns()
+    assert len(events(run, "reading_failed")) == 1
+    assert sampled.cpu_counters().usage_between(from_ns, to_ns) is not None
