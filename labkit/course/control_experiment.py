@@ -93,9 +93,9 @@ def build_loss_finding(
     other = _AuditedKill("control", control.run, control.audit)
     sentences = [
         f"{result}; with {other.conditions}, {other.loss} were lost.",
-        f"The steps of this report show the experiment by hand, with {kill_finding.name_mode(by_hand.mode)}.",
+        "The first result is from the experiment by hand, whose steps this report shows.",
         *details,
-        "The control had the same load and fault on a fresh cluster, and labkit promoted its freshest replica.",
+        "The second result is from the control: the same load and fault on a fresh cluster.",
         *(f"The control's count is uncertain: {warning}." for warning in other.audit.warnings),
     ]
     table = lab_report.build_table(_COLUMNS, [by_hand.format_row(), other.format_row()])

@@ -160,8 +160,8 @@ def test_second_job_fails_or_waits_and_a_job_with_another_name_runs_beside_the_f
 )
 def test_job_that_is_killed_or_fails_leaves_its_runs_and_no_servers(start_job, tmp_path, provider, is_killed):
     load, name = 'labkit.load_test(cluster, "SELECT 1", vus=1, duration_s=0.5);', f"job-{os.getpid()}"
-    notebook = shorten_lab(FAILOVER, "labkit.up(", load, Job.WAIT, "1 / 0")
-    job = start_job(notebook, "dies", provider=provider, cluster_name=name)
+    notebook = shorten_lab(FAILOVER, "show_conditions(", load, Job.WAIT, "1 / 0")
+    job = start_job(notebook, "dies", provider=provider, cluster_name=name, control=False)
     job.wait_until_paused()
     cluster = providers.get_provider(provider).find(name)
     processes = psutil.Process(job.process.pid).children(recursive=True)

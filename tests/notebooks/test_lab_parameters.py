@@ -73,6 +73,7 @@ def test_tags_only_warn_and_a_students_own_parameter_is_known(number, capsys):
         (1, {"quota_cpus": 0.005}),
         (4, {"register_json": '{"name": "a"}'}),
         (2, {"provider": "attach", "mode": "ANY1", "vus": 1.5, "duration_s": -1, "lag_s": "1,5"}),
+        (2, {"control": "async"}),
         (3, {"provider": "podman", "users": "many", "duration_s": 0}),
         (4, {"mode": "sync", "allow_undo": "false", "url": "localhost", "writers": 0, "login_json": "{}"}),
         (4, {"url": "http://localhost", "cluster_name": "Other", "search_query": "a=b", "write_s": -1}),
@@ -148,6 +149,12 @@ def test_tags_that_resemble_node_memory_only_warn(capsys):
     assert [line.split("`")[1] for line in capsys.readouterr().err.splitlines()] == list(tags)
 
 
+def test_tags_that_resemble_control_only_warn(capsys):
+    tags = dict.fromkeys(("controls", "controller", "control_group", "CONTROL"), "a")
+    assert check(2, tags | {"control": "false"})["control"] is False
+    assert [line.split("`")[1] for line in capsys.readouterr().err.splitlines()] == list(tags)
+
+
 def run_saved_copy(number, absent, injected):
     """Return the variables of a copy of a lab that lacks the parameter `absent`, after papermill's cell."""
     lines = [line for line in read_parameter_cell(number).splitlines() if not line.startswith(f"{absent} =")]
@@ -160,6 +167,7 @@ def run_saved_copy(number, absent, injected):
     ("number", "name"),
     [
         *((1, name) for name in ("processes", "node_memory")),
+        (2, "control"),
         *((4, name) for name in ("repeats", "allow_overload", "allow_quota", "search_method", "search_json")),
     ],
 )

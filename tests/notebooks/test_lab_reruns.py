@@ -12,6 +12,7 @@ from fixtures.hand_ins import run_hand_in
 from fixtures.lab_sessions import open_lab
 from nbclient.exceptions import CellExecutionError
 
+import labkit
 from labkit.course.hand_in.outdated import describe_outdated_cells
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
@@ -46,20 +47,20 @@ LAB_1 = [
     ),
 ]
 
-MODE, MODE_CHECK, KILL, POSITIONS = "standby_names =", "REPLICATION =", "old.kill()", "POSITION ="
-AUDIT, FINDING, HISTOGRAM = "labkit.audit(", "show_finding", "ax.hist"
-TABLE = "positions.drop"
+MODE, MODE_CHECK, KILL, POSITIONS = "standby_names =", "REPLICATION =", "writes = write_and_kill", "POSITION ="
+AUDIT, FINDING, HISTOGRAM = "labkit.audit(writes", "show_losses", "ax.hist"
+TABLE, CONTROL, CLUSTER = "positions.drop", "plan_control", "show_conditions"
 AFTER_POSITIONS = [TABLE, "pg_promote", "AS node", "first_write =", "primary_conninfo", "first_write.result"]
 LAB_2 = [
     ("all cells", lambda lab: lab.run_range(), []),
     ("unchanged parameters, a chart and the audit", lambda lab: lab.run(PARAMETERS, HISTOGRAM, TABLE, AUDIT), []),
     ("the lab's suggestion", lambda lab: lab.add("cluster.rejoin(old)\nassert old in cluster.replicas()"), []),
-    ("another lag", lambda lab: lab.set(lag_s=0.7), [PARAMETERS, START, KILL]),
+    ("another lag", lambda lab: lab.set(lag_s=0.7), [PARAMETERS, CLUSTER, KILL]),
     ("the lag set back", lambda lab: lab.set(lag_s=0.5), []),
-    ("another mode", lambda lab: lab.set(mode="ANY 1"), [PARAMETERS, START, MODE, MODE_CHECK, KILL]),
+    ("another mode", lambda lab: lab.set(mode="ANY 1"), [PARAMETERS, CONTROL, CLUSTER, MODE, MODE_CHECK, KILL]),
 ]
 LAB_2_IN_OTHER_MODE = [
-    ("a new cluster", lambda lab: lab.run(START), [START, MODE, MODE_CHECK, KILL]),
+    ("a new cluster", lambda lab: lab.run(START, CONTROL, CLUSTER), [CONTROL, CLUSTER, MODE, MODE_CHECK, KILL]),
     (
         "a new kill",
         lambda lab: lab.run_range(MODE, stop=POSITIONS),
@@ -103,7 +104,7 @@ def test_reruns_of_lab_1(tmp_path):
 
 
 def test_reruns_of_lab_2_in_a_front_end_without_cell_ids(tmp_path):
-    with open_lab(2, tmp_path, sends_ids=False, mode="async", vus=2, duration_s=0.5, lag_s=0.5) as lab:
+    with open_lab(2, tmp_path, sends_ids=False, mode="async", control=False, vus=2, duration_s=0.5, lag_s=0.5) as lab:
         check_reruns(lab, FINDING, LAB_2)
         report, messages = export(lab, tmp_path)
         assert "out of date" in messages
@@ -120,3 +121,24 @@ def test_reruns_of_lab_2_in_a_front_end_without_cell_ids(tmp_path):
         assert f"asynchronous replication lost {lost} " in report
         with pytest.raises(CellExecutionError, match="already promoted"):
             lab.edit("other, new =", "new, other =")
+
+
+def test_failed_control_of_lab_2_costs_only_its_result_and_its_rerun_is_noticed(tmp_path):
+    with open_lab(2, tmp_path, sends_ids=True, vus=2, duration_s=0) as lab:
+        control, promotion = lab.find(CONTROL), "freshest.promote()"
+        control.source = control.source.replace(promotion, "freshest.kill()")
+        lab.run_range()
+        report, _ = export(lab, tmp_path)
+        assert re.search(r"0 of \S+ acknowledged rows were lost; the control with asynchronous \w+ failed", report)
+        assert "separate run" not in report
+        assert labkit.collect(tmp_path)["run"].nunique() == 1
+        with pytest.raises(CellExecutionError, match="waited 0 s for a replica"):
+            lab.add('wait_until(lambda: False, "a replica", 0)')
+
+        reruns = [
+            ("the repaired control", lambda lab: lab.edit("freshest.kill()", promotion), [WARNINGS]),
+            ("the named cell", lambda lab: lab.run(WARNINGS), []),
+            ("another lag", lambda lab: lab.set(lag_s=0.7), [PARAMETERS, CONTROL, CLUSTER, KILL]),
+        ]
+        check_reruns(lab, FINDING, reruns)
+        assert "; with asynchronous replication, " in lab.read_text(FINDING)

@@ -165,14 +165,32 @@ def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, tmp_path, 
     checks += "\nassert positions.received_bytes[replicas[0].name] < positions.received_bytes.max(), positions"
     checks += "\nassert list(labkit.frames.faults(writes.run).what) == ['disconnect pg2', 'disconnect pg3', 'kill pg1']"
     other_mode = "FIRST 1" if mode == "async" else "async"
-    checks += f"\nassert job.describe_kill(writes.run, {other_mode!r}) == job.describe_kill(writes.run, mode)"
+    checks += f"""
+described = job.describe_kill(writes.run, {other_mode!r})
+assert sum("Without a replica" in sentence for sentence in described) == 1, described
+assert described == job.describe_kill(writes.run, mode)
+assert list(labkit.frames.faults(control_kill.run).what) == list(labkit.frames.faults(writes.run).what)
+assert control_kill.run.parameters["vus"] == 3
+assert control_kill.run.path.name < writes.run.path.name
+"""
     if (mode, provider) == ("async", "embedded"):
         monkeypatch.setenv("MPLBACKEND", "Agg")  # as in many batch jobs
     assert execute(FAILOVER, checks, mode=mode, vus=3, duration_s=1, lag_s=1) == 1
     (lost,) = labkit.collect(tmp_path).query("measure == 'lost rows'").itertuples()
     assert (lost.value > 0, lost.mode, lost.series) == (loses, mode, "insert, promoted node")
     finding, conditions, evidence = split_report(check_hand_in(tmp_path / "out.ipynb", 1))
-    assert f", {lost.value:,.0f} of " in finding
+    assert lost.control
+    assert labkit.collect(tmp_path)["run"].nunique() == 1
+    page = render_on_github(finding)
+    by_hand, control = ([cell.text for cell in row("td")] for row in page.tbody("tr"))
+    quorum, asynchronous = (control, by_hand) if loses else (by_hand, control)
+    assert by_hand[3] == f"{lost.value:,.0f}"
+    assert quorum[1].startswith("ANY 1 (")
+    assert quorum[3:] == ["0", "stopped"]
+    assert "0" not in (quorum[2], asynchronous[3])
+    assert asynchronous[4] == "went on"
+    assert re.findall(r"([\d,]+) of ([\d,]+)", page.strong.text) == [(row[3], row[2]) for row in (by_hand, control)]
+    assert "separate run" not in finding
     assert ("commits went on" if mode == "async" else "commits stopped") in finding
     assert mode in conditions
     standby_names = "" if mode == "async" else f"{mode} (pg1, pg2, pg3)"

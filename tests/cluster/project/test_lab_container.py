@@ -151,7 +151,7 @@ def root_lab(python_image, tmp_path_factory):
 
 SMALL_LABS = {
     1: {"users": 5000, "vus": 20, "connections": 4, "duration_s": 3, "turns_s": 1},
-    2: {"vus": 3, "duration_s": 1, "lag_s": 1},
+    2: {"vus": 3, "duration_s": 1, "lag_s": 1, "control": False},
     3: {"users": 50_000, "vus": 4, "duration_s": 1},
     4: {"vus": 20, "duration_s": 7, "writers": 3, "write_s": 1},
     5: {"duration_s": 2, "orders": 7},
