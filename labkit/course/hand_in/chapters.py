@@ -1,16 +1,19 @@
-"""Conversion of each notebook to a chapter, and the list of links that begins a document of several chapters."""
+"""Conversion of each notebook to a chapter, and the list of findings that begins a document of several chapters."""
 
 from __future__ import annotations
 
+import html
 import os
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from labkit._internal.markdown_text import escape_markdown
-from labkit.course.hand_in.html_page import CHAPTER_ANCHOR_PREFIX, find_title
+from labkit.course.hand_in.html_page import CHAPTER_ANCHOR_PREFIX, find_title, parse_markdown
 from labkit.course.hand_in.masking import SecretMasker
+from labkit.course.hand_in.outputs import convert_html
 from labkit.course.hand_in.preprocessor import HandInPreprocessor
 
 
@@ -21,6 +24,7 @@ class Chapter:
     file: Path
     name: str
     markdown: str
+    finding: str
     pictures: dict[str, bytes]
     defects: list[str]
     messages: list[str]
@@ -36,7 +40,8 @@ def convert_notebooks(
         markdown = preprocessor.convert(notebook.cells)
         prefix = f"{name}: " if len(notebooks) > 1 else ""
         messages = [prefix + message for message in preprocessor.list_messages()]
-        chapters.append(Chapter(file, name, markdown, preprocessor.pictures.files, [*preprocessor.defects], messages))
+        pictures, defects = preprocessor.pictures.files, [*preprocessor.defects]
+        chapters.append(Chapter(file, name, markdown, preprocessor.finding, pictures, defects, messages))
     return chapters
 
 
@@ -47,7 +52,7 @@ def _name_notebook(file: Path, files: Sequence[Path]) -> str:
 
 
 def join_chapters(chapters: Sequence[Chapter]) -> str:
-    """Return the document's Markdown. Several chapters follow a list of links to them."""
+    """Return the document's Markdown. Several chapters follow a list of their links and findings."""
     if len(chapters) == 1:
         return chapters[0].markdown
     titles = [find_title(chapter.markdown) for chapter in chapters]
@@ -62,5 +67,33 @@ def join_chapters(chapters: Sequence[Chapter]) -> str:
             parts.append(f"# {escape_markdown(label)}\n")
         parts.append(chapter.markdown)
         defects = f" (**{' and '.join(chapter.defects)}**)" if chapter.defects else ""
-        links.append(f"- [{escape_markdown(label)}](#{anchor}){defects}\n")
+        lines = [f"[{escape_markdown(label)}](#{anchor}){defects}", _extract_first_sentence(chapter.finding)]
+        links.append(f"- {'<br>'.join(filter(None, lines))}\n")
     return "\n".join(["".join(links), *parts])
+
+
+def _extract_first_sentence(finding: str) -> str:
+    """Return the first sentence of a finding's Markdown, on one line; "" if it has no paragraph or list."""
+    paragraph = next((block for block in parse_markdown(finding)(["p", "li"]) if block.get_text().strip()), None)
+    if paragraph is None:
+        return ""
+    for line_break in paragraph("br"):
+        line_break.replace_with(" ")
+    sentence = ""
+    for text in paragraph.strings:
+        if text.parent.name in ("code", "b"):  # <b> holds a label, such as lab 4's "Reads."
+            sentence += f"<{text.parent.name}>{html.escape(text)}</{text.parent.name}>"
+            continue
+        end = _find_sentence_end(text)
+        sentence += html.escape(text[:end])
+        if end:
+            break
+    return convert_html(sentence, str)
+
+
+def _find_sentence_end(text: str) -> int | None:
+    """Return the position after the first sentence. A full stop before a lower-case letter ends an abbreviation."""
+    for stop in re.finditer(r"[.!?](?=\s|$)", text):
+        if not text[stop.end() :].lstrip()[:1].islower():
+            return stop.end()
+    return None

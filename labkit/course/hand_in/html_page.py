@@ -53,7 +53,7 @@ section + section { break-before: page }
 
 def render_page(markdown: str, pictures: Mapping[str, bytes], default_title: str) -> str:
     """Render one HTML file that needs no network. nbconvert's HTML templates load their scripts from a CDN."""
-    body = _parse_markdown(markdown)
+    body = parse_markdown(markdown)
     for image in body.find_all("img", src=True):
         if (path := unquote(image["src"])) in pictures:
             image["src"] = f"data:{MIME_TYPES.guess_type(path)[0]};base64,{base64.b64encode(pictures[path]).decode()}"
@@ -70,11 +70,11 @@ def render_page(markdown: str, pictures: Mapping[str, bytes], default_title: str
 
 def find_title(document: str) -> str:
     """Return the plain text of the first top-level heading in Markdown or HTML, or "" if there is none."""
-    heading = _parse_markdown(document).h1
+    heading = parse_markdown(document).h1
     return " ".join(heading.get_text().split()) if heading else ""
 
 
-def _parse_markdown(markdown: str) -> Any:
+def parse_markdown(markdown: str) -> Any:
     return BeautifulSoup(MarkdownIt("gfm-like", {"linkify": False}).render(markdown), "html.parser")
 
 

@@ -27,6 +27,7 @@ class HandInPreprocessor:
     """Converts cells to Markdown, and collects their `pictures` and the `warnings` for the terminal.
 
     `defects` maps "incomplete" and "out of date", where they apply to the notebook, to their masked explanations.
+    `finding` is the masked Markdown of the cells tagged `summary`.
     """
 
     def __init__(self, masker: SecretMasker, notebook_folder: Path, output: Path, *, with_code: bool) -> None:
@@ -35,6 +36,7 @@ class HandInPreprocessor:
         self._converter = BundleConverter(masker, self.pictures, self._warn)
         self.warnings: set[tuple[int, str]] = set()
         self.defects: dict[str, str] = {}
+        self.finding = ""
         self._problems: dict[int, str] = {}
 
     def convert(self, cells: list[Any]) -> str:
@@ -42,13 +44,16 @@ class HandInPreprocessor:
         notes = {"incomplete": incomplete.summarize(), _OUT_OF_DATE: describe_outdated_cells(cells)}
         self.defects = {defect: self._masker.mask_text(note) for defect, note in notes.items() if note}
         self._masker.masked.clear()  # what was masked so far is in no cell of this notebook
+        worksheet.remove_hints(cells)
         worksheet.extract_answers(cells)
         remove_repeated_warnings(cells)
         self._problems = incomplete.describe_each()
         summary = worksheet.find_summary(cells)
         blocks = self._convert_cells(cells, {*range(1, len(cells) + 1)} - summary)
         below_title = next((index for index, block in enumerate(blocks, 1) if block.startswith("# ")), 0)
-        blocks[below_title:below_title] = self._convert_cells(cells, summary)
+        finding_blocks = self._convert_cells(cells, summary)
+        self.finding = "\n\n".join(finding_blocks)
+        blocks[below_title:below_title] = finding_blocks
         for defect, note in reversed(self.defects.items()):
             blocks.insert(below_title, f"**This report is {defect}.** {escape_markdown(note)}")
         # The comment keeps a block from continuing the list of the previous block.

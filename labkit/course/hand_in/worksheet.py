@@ -1,4 +1,4 @@
-"""The cells of a lab that have a role: answers and the summary."""
+"""The cells of a lab that have a role: questions, answers and the summary."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ OMITTED_TAGS = {"instructions", "papermill-error-cell-tag"}
 _HEADING_TOKENS = {"heading_open", "inline", "heading_close", "hr"}
 # The labs of 0.7.0 follow a question with these instructions: "Hint: why?\n\n## Clean up\n\nThis deletes …"
 _HINT_CELL = re.compile(r"(?s)(?P<above>.*?)Hint: [^?\n]*\?(?P<below>.*?)\n## (?:Clean up|What to try next)\n")
+# A question's paragraph, such as "Hint: which resource? Look at the bars."
+_HINT_PARAGRAPH = re.compile(r"(?m)^Hint: .+(?:\n.+)*")
 
 
 def read_tags(cell: Any) -> set[str]:
@@ -20,6 +22,24 @@ def read_tags(cell: Any) -> set[str]:
 
 def is_question(cell: Any) -> bool:
     return cell.cell_type == "markdown" and "question" in read_tags(cell)
+
+
+def remove_hints(cells: list[Any]) -> None:
+    """Remove the lab's hints from each question and from its original text in the metadata, in place."""
+    for cell in filter(is_question, cells):
+        recorded = cell.metadata.get("labkit", {})
+        for hint in _HINT_PARAGRAPH.findall(recorded.get("question") or ""):
+            cell.source = _remove_hint(cell.source, hint)
+            recorded["question"] = _remove_hint(recorded["question"], hint)
+
+
+def _remove_hint(source: str, hint: str) -> str:
+    """Remove a hint one sentence at a time, because the student may have typed between its sentences."""
+    kept = ""
+    for sentence in re.split(r"(?<=[.?!])\s+", hint.strip()):
+        if match := re.search(r"\s+".join(map(re.escape, sentence.split())) + " *", source):
+            kept, source = kept + source[: match.start()], source[match.end() :]
+    return kept + source
 
 
 def extract_answers(cells: list[Any]) -> None:

@@ -307,6 +307,33 @@ def test_keeps_answer_below_the_hint_of_a_saved_lab(export, answer, expected):
     assert render_hand_in(export(tagged("question", "Why?", question="Why?"), hint)).text.split() == expected
 
 
+@pytest.mark.parametrize(
+    ("source", "answer", "expected"),
+    [
+        ("Why?\n\nHint: which limit? See `bars(x)`.", "", ""),
+        ("Why?", "", ""),
+        ("Why?\n\nHint: which\nlimit? See `bars(x)`.", "CPU", "Why? CPU"),
+        ("Why?\nA\nHint: which limit? B. See `bars(x)`.    C\n\nD", "", "Why? A B. C D"),
+        ("Why?\n\nHint: mine\n\nHint: which limit?", "Hint: too", "Why? Hint: mine Hint: too"),
+        ("Why?\n\nHint: which (CPU) limit? See `bars(x)`.", "", "Why? Hint: which (CPU) limit?"),
+    ],
+)
+def test_hint_is_left_out_and_the_students_text_stays(export, source, answer, expected):
+    question = tagged("question", source, question="Why?\n\nHint: which limit? See `bars(x)`.")
+    assert render_hand_in(export(question, tagged("answer", answer))).text.split() == expected.split()
+
+
+@pytest.mark.parametrize("lab", outline.list_lab_notebooks(), ids=lambda lab: lab.stem)
+def test_no_lab_hands_in_a_hint(export, lab):
+    cells = [cell for cell in nbformat.read(lab, as_version=4).cells if cell.cell_type == "markdown"]
+    answers = [cell for cell in cells if "answer" in cell.metadata.get("tags", [])]
+    for cell in answers:
+        cell.source = "Мой ответ."
+    text = export(*cells).read_text()
+    assert text.count("Мой ответ.") == len(answers)
+    assert not re.search(r"(?i)\bhint\b", text)
+
+
 @pytest.mark.parametrize("name", ["a.md", "a.html"])
 def test_expected_error_is_shown_as_masked_text(export, name):
     error = new_output("error", ename="OSError", evalue="<b>\n```\npostgres://a:xK39fjq2Lp@db", traceback=["frame"])

@@ -9,10 +9,11 @@ import nbformat
 import pytest
 from fixtures.hand_ins import render_hand_in, run_hand_in
 from fixtures.optional_programs import needs
-from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook
+from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
 from labkit.analysis.report import pdf
 from labkit.course.hand_in.document import write_hand_in
+from labkit.course.lab_report import build_finding, build_finding_list
 
 each_text_format = pytest.mark.parametrize("output", [Path("report/README.md"), Path("report.html")], ids=str)
 
@@ -70,6 +71,24 @@ def test_links_tell_notebooks_apart_and_lead_to_their_findings(output):
     headings = [follow(page, link).find_next("h1") for link in links]
     assert [heading.text for heading in headings] == ["Один [*1*] <b>", "Two", "Two", "_c_.ipynb"]
     assert [heading.find_next_sibling().text for heading in headings] == [f"Finding {n}" for n in range(4)]
+
+
+@each_text_format
+def test_each_link_is_followed_by_the_first_sentence_of_its_finding(output):
+    def show(finding):
+        return new_code_cell("", outputs=[new_output("display_data", finding.data)])
+
+    findings = {
+        "With a. B, 0.5\xa0% < *1*.": show(build_finding(["With `a. B`, 0.5 % < *1*.", "pg1 died."], {})),
+        "Reads. They rose.": show(build_finding_list({"Reads": "They rose. CPU fell.", "Limit": "None."}, {})),
+        "Вышло 5 тыс. строк!": new_markdown_cell("## Итог\n\nВышло **5** тыс.\nстрок! Далее."),
+        "With password=•••••••• it ran.": new_markdown_cell("With password=Wint3rKey77 it ran."),
+        "": new_markdown_cell("| Only a table. |\n|---|"),
+    }
+    for cell in findings.values():
+        cell.metadata["tags"] = ["summary"]
+    export(*(save(f"{n}.ipynb", f"# {n}", "Steps.", cell) for n, cell in enumerate(findings.values())), "-o", output)
+    assert [item.text.removeprefix(item.a.text) for item in render_hand_in(output).ul("li")] == list(findings)
 
 
 def test_own_links_and_pictures_belong_to_their_notebook():
