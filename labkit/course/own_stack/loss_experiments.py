@@ -9,7 +9,7 @@ import pandas as pd
 
 from labkit._internal import paths
 from labkit._internal.progress import print_notice
-from labkit._internal.remedies import make_text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import disconnection, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -21,7 +21,7 @@ from labkit.course import kill_finding
 from labkit.course.own_stack import failover_evidence
 from labkit.course.own_stack.failed_requests import FIX_REQUESTS
 from labkit.course.own_stack.lab_project import MODES, check_commits_complete, get_primary_name
-from labkit.course.own_stack.planned_kill import PlannedKill, show_result
+from labkit.course.own_stack.planned_kill import PlannedKill, describe_disconnections, show_result
 from labkit.course.own_stack.read_loads import ReadLoads
 from labkit.course.provenance.opened_runs import mark_runs_shown
 from labkit.errors import BadInput, ClusterError, Declined, RunNotFound, WaitTimeout
@@ -31,9 +31,15 @@ from labkit.kit.row_audit import audit
 from labkit.results import run_labels, stored_audits
 from labkit.results.store import Run
 
+_RESTART_ADVICE = (
+    "start the backend with its reads on the primary, by hand or with move_reads_back, and run this cell again"
+)
 _RESTORE_BACKEND = make_text_remedy(
-    "if a kill has ended the backend, or if a registration or login reads from a replica, start the backend with "
-    "its reads on the primary, by hand or with move_reads_back, and run this cell again"
+    f"if a kill has ended the backend, or if a registration or login reads from a replica, {_RESTART_ADVICE}"
+)
+_READ_FROM_PRIMARY = make_text_remedy(f"if a registration reads from a replica, {_RESTART_ADVICE}")
+_LOWER_WRITERS = make_text_remedy(
+    "if registrations are slow, as with a costly password hash, set writers = 1, and run this cell again"
 )
 _SETTINGS_PENDING = (
     "The lab's replication settings are still in place. After a failover, `stack.undo_failover(discard_writes=True)` "
@@ -74,7 +80,9 @@ class LossExperiments(ReadLoads):
             with self._keep_settings(stack, mode), self._recover_afterwards(stack, mode) as kill:
                 yield kill
             self._last_experiment = self._identify_experiment(mode)
-        show_result(self.open_run(mode), mode, self.describe_audit(mode))
+        run = self.open_run(mode)
+        introduction = describe_disconnections(run) if mode == self.modes[0] else ""  # both modes get the same fault
+        show_result(run, mode, self.describe_audit(mode), introduction)
 
     def _identify_experiment(self, mode: str) -> tuple[object, ...]:
         return mode, self.open_run("after").id, self._parameters.get("writers"), self._parameters.get("write_s")
@@ -118,11 +126,19 @@ class LossExperiments(ReadLoads):
             yield old
         except (BadInput, WaitTimeout) as error:
             if stack.roles().get(old.name):
-                error.remedies += (_RESTORE_BACKEND,)
+                error.remedies += self._suggest_write_remedies(error)
             raise
         finally:
             if not saved_settings.restore_replication_settings(stack) and not self._is_example:
                 print_notice(_SETTINGS_PENDING)
+
+    def _suggest_write_remedies(self, error: BadInput | WaitTimeout) -> tuple[Remedy, ...]:
+        """Return the fixes for an experiment that failed while its primary was running."""
+        if isinstance(error, BadInput):  # A backend that is down fails the trial requests, before the load.
+            return (_RESTORE_BACKEND,)
+        if self._parameters.get("writers") == 1:
+            return (_READ_FROM_PRIMARY,)
+        return _LOWER_WRITERS, _READ_FROM_PRIMARY
 
     def check_stack(self, stack: ComposeCluster) -> None:
         """Raise Declined, with the remedies of `check()`, unless all replicas stream and a promotion would succeed."""

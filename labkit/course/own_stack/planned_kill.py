@@ -5,16 +5,19 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_quantity, join_with_and
 from labkit._internal.progress import print_notice
 from labkit.analysis import frames, plots
 from labkit.clusters import topology
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.providers.compose import managers
+from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.course.own_stack.discovery import rejected_requests
 from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.errors import Declined
 from labkit.kit.http_api import ApiRequest
+from labkit.results.schema.events import UserOperation
 from labkit.results.store import Run
 
 _KEPT_STREAMING = (
@@ -31,11 +34,13 @@ class PlannedKill:
         replicas: the replicas to disconnect, each before its upstream; none in the mode "keep".
         label: the label of the write load.
         promotes: False if the next experiment needs the old primary, and the lab may not undo a failover.
+        has_manager: whether an HA manager, such as Patroni, chooses the replica to promote.
     """
 
-    def __init__(self, stack: Cluster, mode: str, label: str, *, promotes: bool) -> None:
+    def __init__(self, stack: ComposeCluster, mode: str, label: str, *, promotes: bool) -> None:
         self.mode, self.label, self.promotes = mode, label, promotes
         self.primary = stack.primary()
+        self.has_manager = bool(managers.find_manager(stack.nodes))
         self.replicas = [] if mode == "keep" else order_replicas(stack)
         self.outputs: list[object] = []
 
@@ -86,11 +91,27 @@ def disconnect_replicas(replicas: Sequence[Node], *, or_stop: bool) -> Iterator[
         on_failure.pop_all()
 
 
-def show_result(run: Run, mode: str, audit_text: str) -> None:
+def describe_disconnections(run: Run) -> str:
+    """Say how the replicas lost their connections during a write load; "" if all of them kept streaming."""
+    clauses = []
+    if disconnected := _list_targets(run, "disconnect"):
+        order = " and then ".join(disconnected)
+        clauses.append(f"disconnected {order}, by setting `primary_slot_name` to a slot that does not exist")
+    if stopped := _list_targets(run, "stop"):
+        clauses.append(f"stopped {join_with_and(stopped)}")
+    return f"To cause replication lag, the lab {', and '.join(clauses)}." if clauses else ""
+
+
+def _list_targets(run: Run, verb: str) -> list[str]:
+    return [name for event in run.events_of(UserOperation) if event.verb == verb for name in event.targets]
+
+
+def show_result(run: Run, mode: str, audit_text: str, introduction: str = "") -> None:
     """Display a write load's faults, its throughput and errors over time, and its audit."""
     from IPython.display import Markdown, display
 
-    display(Markdown(f"### Result with {format_quantity(run.parameter('vus', int), 'writer')}"))
+    heading = f"### Result with {format_quantity(run.parameter('vus', int), 'writer')}"
+    display(Markdown(f"{heading}\n\n{introduction}".rstrip()))
     display(frames.faults(run)[["second", "what"]].round(1).set_index("what").rename_axis("event"))
     display(plots.side_by_side({mode: run}, ["throughput", "errors"]))
     display(Markdown(audit_text))
