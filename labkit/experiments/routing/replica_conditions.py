@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from labkit._internal.names import ReplicaCondition
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
 
@@ -38,8 +39,8 @@ def apply_replica_condition(name: ReplicaCondition, cluster: Cluster, node: Node
 @contextlib.contextmanager
 def throttle_replica(node: Node) -> Iterator[None]:
     """Pause the node's server for 10 of every 20 ms, as the kernel throttles a container that exceeds its CPU quota."""
-    pid = node.control.describe_location().get("pid")
-    if not isinstance(pid, int):
+    pid = node.control.pid() if isinstance(node.control, EmbeddedServer) else None
+    if pid is None:
         raise ClusterError("the server is not running, so it cannot be slowed", node=node.name)
     stop_event = threading.Event()
 
