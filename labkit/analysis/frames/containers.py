@@ -13,7 +13,7 @@ from labkit.analysis.frames.node_time_series import read_samples
 from labkit.analysis.frames.outside_backend import list_measured_backends
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.resource_samples import resources
-from labkit.results.schema.events import UserOperation
+from labkit.results.schema.events import ProbeLate, ReadingFailed, UserOperation
 from labkit.results.store import Run
 
 _MIN_BUSY_CPU_PERCENT = 1.0
@@ -29,7 +29,8 @@ def tabulate_mean_usage(run: Run) -> pd.DataFrame:
 def list_idle_containers(runs: Sequence[Run]) -> list[str]:
     """List the containers that charts of these runs omit: all but the five busiest of each run, and any below 1 % CPU.
 
-    A container that is busy or a node in one run, or that an operation names, is shown for all runs.
+    A container that is busy or a node in one run, or that an operation names, is shown for all runs. So is one
+    whose CPU use could not be read.
     """
     names, busy = set[str](), {node.name for run in runs for node in run.record.nodes}
     for run in (run for run in runs if run.record.containers):
@@ -38,8 +39,13 @@ def list_idle_containers(runs: Sequence[Run]) -> list[str]:
         busy.update(backends := list_measured_backends(run))
         cpu = cpu.drop(backends)  # It is always shown, and displaces none of the project's containers.
         busy.update(cpu[cpu >= _MIN_BUSY_CPU_PERCENT].nlargest(_MAX_BUSY_CONTAINERS).index)
+        busy.update(_list_subjects_of_missed_readings(run).intersection(cpu.index[cpu.isna()]))
         busy.update(name for operation in run.events_of(UserOperation) for name in operation.targets)
     return sorted(names - busy)
+
+
+def _list_subjects_of_missed_readings(run: Run) -> set[str]:
+    return {event.node for event in run.events_of(ReadingFailed)} | {event.node for event in run.events_of(ProbeLate)}
 
 
 def number_lines_of_runs(runs: Sequence[Run], colours: int) -> dict[str, int]:

@@ -107,7 +107,7 @@ def _name_limit(limit: Saturation) -> str:
 def _lacks_spare_core(usage: LoadUsage, name: str) -> bool:
     if not usage.is_generator_on_machine and name in list_backend_processes(usage.run):
         return False  # The measured cores are those of Docker's virtual machine, which this backend does not use.
-    return usage.cpu is None or usage.cpu.idle < 1
+    return usage.cpu is not None and usage.cpu.idle < 1
 
 
 def _suggest_remedy(limit: Saturation, usage: LoadUsage, *, scans_table: bool) -> str:

@@ -20,6 +20,7 @@ from fixtures.failed_readings import fail
 from fixtures.optional_programs import needs
 
 import labkit
+from labkit.analysis.frames.containers import list_idle_containers
 from labkit.clusters.waiting import wait_until
 from labkit.metrics.container_probe import ContainerProbe
 from labkit.results.schema.events import ProbeLate, ReadingFailed
@@ -237,6 +238,8 @@ def test_dockers_statistics_and_events_fail(stack, monkeypatch, request_name, ra
     check_load_is_intact(load.run)
     check_failure_is_named_once(load.run, "InjectedFailure" if raise_error is fail else "ClusterError")
     assert load.run.passed, load.run.problem
+    if request_name == "stats" and is_from_start:
+        assert "postgres-exporter" not in list_idle_containers([load.run])
 
 
 @needs("docker")
@@ -248,3 +251,4 @@ def test_a_container_whose_statistics_hang_was_not_down(stack, monkeypatch):
     run = labkit.load_test(labkit.compose(stack.name, service="db-master"), "SELECT 1", duration_s=1, **LOAD)
     check_load_is_intact(run)
     assert "postgres-exporter" in {event.node for event in run.events_of(ProbeLate)}
+    assert "postgres-exporter" not in list_idle_containers([run])
