@@ -691,15 +691,11 @@ class Cluster(UserFacing):
         call `rejoin` for one of them. If it is still running, it can keep committing, so `lost_commits` is None.
         `on_promoted` is called with the new primary as soon as it accepts writes, before replicas follow it.
         """
-        from labkit.ha.failover import Policy, entry_points, switchover
+        from labkit.ha.failover import Policy, entry_points
 
         self.check_may_be_changed(Operation.FAILOVER)
         successor, failed = self._resolve_node_name(to), self._resolve_node_name(old)
-        policy = Policy(
-            accept_data_loss=accept_data_loss,
-            priorities=switchover.build_successor_priorities(self, successor),
-            fences=fence,
-        )
+        policy = Policy(accept_data_loss=accept_data_loss, fences=fence)
         with self._operation("failover"):
             mark_effect()  # mark the beginning, not the signal of the first step that sends one
             return entry_points.fail_over(self, successor, failed, policy, on_promoted)

@@ -39,7 +39,7 @@ def fail_over(
     """
     standalone_nodes.reload_nodes(cluster)
     if successor:
-        policy = replace(policy, priorities=switchover.build_successor_priorities(cluster, successor))
+        policy = replace(policy, to=successor)
     standalone_nodes.check_is_member(cluster, successor, "it cannot be promoted")
     standalone_nodes.check_is_member(cluster, failed, "it was not the primary")
     if not failed and progress_journal.read_failover_progress(cluster) is None:

@@ -132,7 +132,7 @@ def test_a_failover_to_a_replica_that_lags_is_refused_until_the_loss_is_accepted
     query(temporary.url, ORDER)
     temporary.without("pg3").wait_for_catchup()
     temporary.partition(first)
-    with pytest.raises(Refused, match=r"pg2 has .*WAL more"):
+    with pytest.raises(Refused, match=r"WAL less than pg2.*data that pg3 lacks.*choose pg2"):
         temporary.failover(third)
     assert (temporary.roles(), query(temporary.url, ORDERS)) == (HEALTHY_ROLES, [1])
     assert temporary.failover(third, accept_data_loss=True) is third
