@@ -37,8 +37,10 @@ pre { background: #f6f8fa; padding: 1em; white-space: pre-wrap; overflow-wrap: a
 }
 @page { margin: 15mm }
 @media print {
-  body { font-size: 10pt; max-width: none; margin: 0; padding: 0 }
+  body { font-size: 10pt; line-height: 1.4; max-width: none; margin: 0; padding: 0 }
   img { max-height: 210mm } /* leaves room for a heading and a caption, on A4 and on Letter */
+  p > img { max-width: min(100%, 150mm) } /* so that a chart can share its page with a table */
+  pre { font-size: 85% }
   table { display: table }
   th, td { padding: .15em .5em }
   table:has(th:nth-child(7)) { font-size: 75%; overflow-wrap: anywhere } /* paper cannot scroll */
@@ -46,7 +48,8 @@ pre { background: #f6f8fa; padding: 1em; white-space: pre-wrap; overflow-wrap: a
   p:not(:has(img)):has(+ table, + pre, + p > img), tr:has(b, strong) { break-after: avoid }
 }
 """
-_CHAPTER_STYLE = """@media screen { section { border-top: 1px solid #d0d7de; margin-top: 2em } }
+_CHAPTER_STYLE = """body > ul > li { margin-bottom: .5em }
+@media screen { section { border-top: 1px solid #d0d7de; margin-top: 2em } }
 section + section { break-before: page }
 """
 
