@@ -41,9 +41,10 @@ PARAMS    = $(if $(USERS),-p users=$(USERS)) $(if $(VUS),-p vus=$(VUS)) $(if $(D
 PROCESSES ?=
 PARAMS   += $(if $(PROCESSES),-p processes=$(PROCESSES))
 
-# `make notebook-report` takes the same four, and PROVIDER. If empty, the value comes from lab 1's first code cell.
+# `make homework` and `make notebook-report` take the same four, and PROVIDER. If empty, the value comes from the lab's first code cell.
 PROVIDER ?=
-LAB_PARAMS = $(if $(USERS),-p users $(USERS)) $(if $(VUS),-p vus $(VUS)) $(if $(DURATION),-p duration_s $(DURATION)) $(if $(PROVIDER),-p provider $(PROVIDER))
+COMMON_LAB_PARAMS = $(if $(DURATION),-p duration_s $(DURATION)) $(if $(PROVIDER),-p provider $(PROVIDER))
+LAB_PARAMS = $(if $(USERS),-p users $(USERS)) $(if $(VUS),-p vus $(VUS)) $(COMMON_LAB_PARAMS)
 LAB_PARAMS += $(if $(PROCESSES),-p processes $(PROCESSES))
 PAPERMILL  = $(VENV_PATH) $(BIN)/papermill
 
@@ -57,12 +58,13 @@ REBUILD  := $(if $(wildcard $(VENV)/pyvenv.cfg),$(shell $(CHECK_VENV_PYTHON) || 
 RELOCATE := $(if $(REBUILD),,$(if $(wildcard $(VENV)/lib/*/site-packages/*.dist-info),relocate-venv))
 
 .PHONY: relocate-venv rebuild-venv
-.PHONY: help report docker-report notebook-report lab site unit test test-more test-all coverage walks check generated bench bench-speed sample example-report evidence release clean install install-dev
+.PHONY: help report docker-report homework notebook-report lab site unit test test-more test-all coverage walks check generated bench bench-speed sample example-report evidence release clean install install-dev
 
 help:
 	@echo "make report   measure, and write one HTML file   (USERS=1000000 VUS=1000 DURATION=300: as large as the original; PROCESSES=4: load generators)"
 	@echo "make docker-report   the same in containers; needs Docker with Compose"
-	@echo "make notebook-report   run lab 1 under papermill, and export it as one HTML file   (PROVIDER=docker; USERS, VUS, DURATION and PROCESSES as above)"
+	@echo "make homework   run labs 1 and 2 under papermill, and write build/homework.html   (both labs: PROVIDER=docker, DURATION; lab 1: USERS, VUS, PROCESSES)"
+	@echo "make notebook-report   the same for lab 1 alone; writes build/lab1.html"
 	@echo "make lab      JupyterLab on this machine only, on your copies of the notebooks; prints its address with the token"
 	@echo "make site     lessons, manual and recorded runs as static pages in build/site"
 	@echo "make unit     the tests that need no server"
@@ -76,7 +78,7 @@ help:
 	@echo "make bench    labkit's load generator beside pgbench and other clients, and over HTTP beside wrk, k6 and others"
 	@echo "make bench-speed   check labkit's limits on speed, CPU and memory; needs a quiet machine"
 	@echo "make sample NAME=failover   record a small run for data/sample; docs/run_format.md lists them"
-	@echo "make example-report   run labs 1 and 4, and replace their hand-ins in docs/; needs Docker and a quiet machine"
+	@echo "make example-report   run labs 1, 2 and 4, and replace their hand-ins in docs/; needs Docker and a quiet machine"
 	@echo "make release NAME=0.4.0   record a release's public interface and sample files for the compatibility tests   (COMMIT=HEAD)"
 	@echo "make evidence   record the measurements that the manual quotes; takes over an hour, and can be interrupted   (STEPS='envoy matrix': only these)"
 	@echo "make clean    stop the clusters, delete them, .venv and caches; runs in data/runs stay"
@@ -88,6 +90,13 @@ report: install
 docker-report: DURATION := $(or $(DURATION),20)
 docker-report: install
 	$(BIN)/labkit run read-scaling -f configs/experiments/report.yaml -p provider=docker $(PARAMS)
+
+homework: install
+	@mkdir -p build
+	@rm -f build/homework.html
+	$(PAPERMILL) notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb $(LAB_PARAMS)
+	$(PAPERMILL) notebooks/labs/2_quorum_and_failover.ipynb build/lab2.ipynb $(COMMON_LAB_PARAMS)
+	$(BIN)/labkit hand-in build/lab1.ipynb build/lab2.ipynb -o "$(abspath build/homework.html)"
 
 notebook-report: install
 	@mkdir -p build
@@ -148,12 +157,13 @@ bench-speed: install-dev
 sample: install-dev
 	$(BIN)/python -m benchmarks.samples $(NAME) $(if $(INSTEAD),--instead $(INSTEAD))
 
-# If other programs disturb the measurement, papermill fails and the committed report stays.
+# If other programs disturb lab 1's measurement, papermill fails and the committed report stays.
 example-report: install
 	mkdir -p build
 	$(PAPERMILL) notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb -p provider docker -p turns_s 8 -p fail_if disturbed
+	$(PAPERMILL) notebooks/labs/2_quorum_and_failover.ipynb build/lab2.ipynb -p provider docker -p fail_if invalid
 	rm -rf docs/example_report
-	$(BIN)/labkit hand-in build/lab1.ipynb -o docs/example_report/README.md
+	$(BIN)/labkit hand-in build/lab1.ipynb build/lab2.ipynb -o docs/example_report/README.md
 	cp docs/example_report/$$(grep -o -m 1 'README_files/[^)]*' docs/example_report/README.md) docs/finding.png
 	$(PAPERMILL) notebooks/labs/4_your_own_stack.ipynb build/lab4.ipynb -p repeats 3 -p fail_if invalid
 	rm -rf docs/example_report_lab_4
