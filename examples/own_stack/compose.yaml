@@ -23,11 +23,11 @@ services:
     volumes: ["db-primary:/var/lib/postgresql", "./db:/db:ro"]
   db-replica-1:
     <<: *db
-    environment: {<<: *db-environment, PRIMARY_HOST: db-primary, REPLICA_NAME: db-replica-1}
+    environment: {<<: *db-environment, PRIMARY_HOST: db-primary, REPLICA_NAME: replica1}
     volumes: ["db-replica-1:/var/lib/postgresql", "./db:/db:ro"]
   db-replica-2:
     <<: *db
-    environment: {<<: *db-environment, PRIMARY_HOST: db-primary, REPLICA_NAME: db-replica-2}
+    environment: {<<: *db-environment, PRIMARY_HOST: db-primary, REPLICA_NAME: replica2}
     volumes: ["db-replica-2:/var/lib/postgresql", "./db:/db:ro"]
   backend:
     image: labkit/example-backend
