@@ -22,7 +22,7 @@ from labkit.analysis.frames.service_periods import Gap, find_gaps_with_waiting_r
 from labkit.errors import RunUnreadable
 from labkit.results.schema import LoadBlock, RouteBlock
 from labkit.results.schema.answer import STALL_TAG, Caveat
-from labkit.results.schema.events import ServerStalled
+from labkit.results.schema.events import ServerStalled, UserOperation
 from labkit.results.store import Run
 
 _MIN_STALL_NS = 1_000_000_000
@@ -36,8 +36,9 @@ class _Stall(NamedTuple):
 
 
 def warn_about_stall(run: Run) -> list[Caveat]:
-    """Warn about the longest stall, apart from those that the summary gives as an outage."""
+    """Warn about the longest stall, apart from those that the summary gives as an outage, or that were planned."""
     stalls = [stall for stall in _find_stalls(run) if not _find_matching_outage(run, stall)]
+    stalls = [stall for stall in stalls if not _is_planned_end_of_writes(run, stall)]
     return [Caveat(phrase=_describe_longest(run, stalls), tag=STALL_TAG)] if stalls else []
 
 
@@ -55,6 +56,23 @@ def _describe_longest(run: Run, stalls: Sequence[_Stall]) -> str:
     duration = f"{gap.length_ns / 1e9:.1f} s"
     extent = f"{len(stalls)} times, for up to {duration}" if len(stalls) > 1 else f"for {duration}"
     return f"{subject} stalled {extent}: requests were in flight, and none succeeded"
+
+
+def _is_planned_end_of_writes(run: Run, stall: _Stall) -> bool:
+    """Return whether a stall follows the user's kill of the primary, or the last disconnection before it.
+
+    If the writes resumed after the kill, the stall's length is a result, and is reported.
+    """
+    operations = run.events_of(UserOperation)
+    primaries = {node.name for node in run.record.nodes if node.role == "primary"}
+    kill = next((each for each in operations if each.verb == "kill" and primaries.intersection(each.targets)), None)
+    if kill is None or not run.record.load_writes:
+        return False
+    successes = read_block_service(run, stall.block).successes.values()
+    has_resumed = any(periods.max(initial=0) > kill.t_ns + _MIN_STALL_NS for periods in successes)
+    disconnected_ns = [each.at_ns for each in operations if each.verb == "disconnect" and each.at_ns < kill.at_ns]
+    fault_ns = max(disconnected_ns, default=kill.at_ns)
+    return not has_resumed and stall.gap.from_ns > fault_ns - _MIN_STALL_NS
 
 
 def _find_matching_outage(run: Run, stall: _Stall) -> NodeOutage | None:

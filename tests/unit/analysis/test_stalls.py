@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 FAST = [0.01] * 500
 
 
-def build_run(folder, latencies_s, pause_s=0, events=(), **facts):
+def build_run(folder, latencies_s, pause_s=0, events=(), *, writes=False, **facts):
     parameters = {"workload": "get-user"}
     run = RunStore(folder).create("load-test", parameters, provider="embedded", nodes=[a_server("pg1", "primary")])
     latency_ns = (np.array(latencies_s) * SECOND).astype(np.int64)
@@ -25,6 +25,7 @@ def build_run(folder, latencies_s, pause_s=0, events=(), **facts):
         ops.write(requests(0, done_ns - latency_ns, latency_ns))
     (run.path / "events.jsonl").write_text("".join(f"{e.model_dump_json()}\n" for e in events), encoding="utf-8")
     run.update(blocks=[a_load(to_ns=int(done_ns[-1]), requests=len(done_ns), measured=len(done_ns), vus=1, **facts)])
+    run.update(load_writes=writes)
     run.set_status("complete")
     return run
 
@@ -81,3 +82,17 @@ def test_outage_at_another_time_does_not_hide_a_stall(tmp_path):
     run = build_run(tmp_path, [*FAST, 4, *FAST, 3, *FAST], events=events)
     for text in (str(run.answer), str(labkit.tables.side_by_side(run))):
         assert text.count("down for 4.0 s") == text.count("stalled for 3.0 s") == 1
+
+
+@pytest.mark.parametrize(
+    ("latencies_s", "is_reported"),
+    [([*FAST, 3], False), ([*FAST, 3, *FAST], True), ([2, *FAST[:300], 3], True)],
+    ids=["planned", "writes resumed", "another stall before the fault"],
+)
+def test_planned_end_of_a_write_load_is_no_warning(tmp_path, latencies_s, is_reported):
+    events = [
+        UserOperation(what=f"{verb} {node}", verb=verb, targets=(node,), at_ns=at_s * SECOND, t_ns=at_s * SECOND)
+        for verb, node, at_s in [("disconnect", "pg2", 5), ("kill", "pg1", 8)]
+    ]
+    run = build_run(tmp_path, latencies_s, events=events, writes=True)
+    assert (STALL_TAG in {warning.tag for warning in run.answer.doubts}) == is_reported
