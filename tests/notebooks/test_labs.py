@@ -4,6 +4,7 @@ Lab 3 consists of the kit's programs, which tests/cluster/kit/test_kit_programs.
 """
 
 import ast
+import itertools
 import os
 import re
 import subprocess
@@ -269,6 +270,11 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
     assert "With a quota of" in finding
     assert f" users, after {format_number(with_quota['value'].iloc[1])}" in finding  # the chart
     assert evidence.count("the lab undid this failover") == 1
+    assert evidence.count("to a slot that does not exist") == 1
+    assert "commits hang" not in report
+    # JupyterLab hides a cell's outputs after the 50th. Each of the two experiments needs room for
+    # its live chart and for three notices about a student's stack, each of which has an invisible record.
+    assert max(map(count_outputs_in_jupyterlab, executed.cells)) <= 50 - 2 * (1 + 3 * 2)
     assert "With all replicas disconnected" in finding
     assert "asynchronous commits went on, and synchronous commits stopped" in finding
     rates = collected.query("measure == 'requests/s'").set_index("series")["value"].map(format_number)
@@ -279,6 +285,12 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
         assert f"| per second | {before} | {after} |" in evidence
     prose = " ".join(paragraph.text for paragraph in render_on_github(report)("p"))  # without the list of warnings
     assert sum(any(map(str.isalpha, word)) for word in prose.split()) <= 300
+
+
+def count_outputs_in_jupyterlab(cell):
+    """Count a cell's outputs, with the invisible ones. JupyterLab merges adjacent outputs of the same stream."""
+    streams = [output.get("name") for output in cell.get("outputs", [])]
+    return sum(name is None or name != previous for previous, name in itertools.pairwise([None, *streams]))
 
 
 def list_losses(report):
