@@ -104,6 +104,12 @@ def find_outages(run: Run) -> list[NodeOutage]:
             if tenure.successor and (handover := _measure_handover(run, block, tenure, node_spans)):
                 outages.append(handover)
     downtimes += _find_downtimes_between_blocks(run, blocks, spans)
+    return outages + _sum_downtimes(downtimes, load_ns)
+
+
+def _sum_downtimes(downtimes: Sequence[_Downtime], load_ns: Counter[str]) -> list[NodeOutage]:
+    """Return one outage for each node's injected downtimes, and one for its others."""
+    outages = []
     for (node, is_injected), parts in group_by(downtimes, lambda part: (part.node, part.is_injected)).items():
         down_ns = min(sum(part.down_ns for part in parts), load_ns[node])
         load_s = load_ns[node] / 1e9 if down_ns else 0.0
