@@ -80,23 +80,23 @@ def build_loss_finding(
     run: Run, audit: RowAudit, control: ControlExperiment, details: Sequence[str], cluster_name: str
 ) -> list[CellOutput]:
     """Render lab 2's finding, whose first sentence has the lost rows of both experiments, and their table."""
-    by_hand, runs = _AuditedKill("by hand", run, audit), {"write load": run, **control.runs}
-    result = f"With {by_hand.conditions}, {by_hand.loss} acknowledged rows were lost"
+    main, runs = _AuditedKill("main", run, audit), {"write load": run, **control.runs}
+    result = f"With {main.conditions}, {main.loss} acknowledged rows were lost"
     details = [*(f"The count of {audit.lost:,} is uncertain: {warning}." for warning in audit.warnings), *details]
-    details.append(kill_finding.describe_isolated_commits(run, by_hand.mode))
+    details.append(kill_finding.describe_isolated_commits(run, main.mode))
     if control.failure:
         first = f"{result}; the control with {kill_finding.name_mode(control.mode)} failed."
         return [lab_report.build_finding([first, *details, f"The control's error was: {control.failure}."], runs)]
     if control.run is None or control.audit is None:
-        citation = kill_finding.cite_other_mode(cluster_name, by_hand.mode)
+        citation = kill_finding.cite_other_mode(cluster_name, main.mode)
         return [lab_report.build_finding([f"{result}.", *details, citation], runs)]
     other = _AuditedKill("control", control.run, control.audit)
     sentences = [
         f"{result}; with {other.conditions}, {other.loss} were lost.",
-        "The first result is from the experiment by hand, whose steps this report shows.",
+        f"This report shows the steps of the main experiment, with {kill_finding.name_mode(main.mode)}.",
         *details,
-        "The second result is from the control: the same load and fault on a fresh cluster.",
+        "The control had the same load and fault in the other mode, on a fresh cluster.",
         *(f"The control's count is uncertain: {warning}." for warning in other.audit.warnings),
     ]
-    table = lab_report.build_table(_COLUMNS, [by_hand.format_row(), other.format_row()])
+    table = lab_report.build_table(_COLUMNS, [main.format_row(), other.format_row()])
     return [lab_report.build_finding(sentences, runs), table]
