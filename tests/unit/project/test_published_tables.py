@@ -47,7 +47,9 @@ def test_readme_gain_from_replicas_matches_the_reference_data_and_its_chart():
     ]
     (charted,) = re.findall(r"served ([\d.]+) times as many get-user reads", EXAMPLE_REPORT)
     assert [1 + change, float(charted)] == pytest.approx([2, 2], abs=0.2)
-    assert all("about twice as many reads" in page for page in (README, RESULTS))
+    assert f"{1 + change:.2f} times as many reads" in RESULTS
+    (row,) = (line for line in README.splitlines() if "about twice as many reads" in line)
+    assert "(docs/example_report/README.md#step-3-again-with-a-cpu-quota)" in row
 
 
 def test_published_loss_and_outage_match_the_reference_data():
