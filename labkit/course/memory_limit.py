@@ -45,7 +45,9 @@ def find_problem(node_memory: str, provider: str, users: int, connections: int) 
 
 def warn_if_ignored(cluster: Cluster) -> None:
     """Print a notice if the servers have no memory limit, although `node_memory` is set."""
-    if not any(limits.memory_bytes for limits in read_container_limits(cluster).values()):
+    failures: list[object] = []
+    limits = read_container_limits(cluster, failures.append)
+    if not failures and not any(limit.memory_bytes for limit in limits.values()):
         print_notice("`node_memory` has no effect: this copy of the lab does not pass it to `labkit.up`.", stderr=True)
 
 

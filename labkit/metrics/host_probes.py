@@ -9,7 +9,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -160,12 +160,17 @@ class VirtualMachineProbe(HostProbe):
         self._thread.shutdown(wait=False)
 
 
-def find_separate_kernel(nodes: Sequence[Node]) -> KernelReader | None:
-    """Return a reader of the nodes' kernel if they are containers in a virtual machine that labkit is outside of."""
+def find_separate_kernel(nodes: Sequence[Node], on_failure: Callable[[str], None] | None = None) -> KernelReader | None:
+    """Return a reader of the nodes' kernel if they are containers in a virtual machine that labkit is outside of.
+
+    `on_failure` receives the type and text of an unexpected exception.
+    """
     for node in nodes:
         if isinstance(node.control, SupportsSeparateKernel):
-            with OptionalReading():  # this node's container may have been removed
+            with OptionalReading() as search, contextlib.suppress(ClusterError):  # the container may have been removed
                 return node.control.find_separate_kernel()
+            if search.failure and on_failure:
+                on_failure(search.failure)
     return None
 
 

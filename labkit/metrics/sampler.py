@@ -185,7 +185,7 @@ class Sampler:
         self.setting_log = SettingChangeLog(run)
         self._reading_failures = ReadingFailureLog(run)
         groups = dict(pids or {})
-        kernel = find_separate_kernel(nodes)
+        kernel = find_separate_kernel(nodes, self._record_failed_kernel_search)
         self._host = host = VirtualMachineProbe(kernel) if kernel else HostProbe()
         self._cores = kernel.cores if kernel else machine.count_cores()
         backends = _list_backend_pids(probes)
@@ -227,6 +227,10 @@ class Sampler:
         self._ending = False
         self._sample_requests: list[threading.Event] = []
         self._thread = threading.Thread(target=self._run_loop, name="labkit-sampler", daemon=True)
+
+    def _record_failed_kernel_search(self, reason: str) -> None:
+        failure = ReadingFailed(node="Docker's engine", figure=HostProbe.figure, reason=reason)
+        self._reading_failures.add_failures([failure])
 
     def _find_docker_proxies(self, nodes: Sequence[Node], published_ports: Collection[int]) -> list[int]:
         ports = {*(node.port for node in nodes if not isinstance(node.control, EmbeddedServer)), *published_ports}
@@ -495,9 +499,13 @@ class Sampler:
     def _report_timeout(self, probe: Probe, reason: str) -> None:
         """Report a failure if the probe's source is unresponsive, and otherwise a late reading.
 
-        A container's statistics come from Docker, so their timeout says nothing about the container.
+        The figures of a container or a backend's process come from Docker or the kernel, so their timeout says nothing
+        about it.
         """
-        if self._watchdog.has_timed_out(probe, PROBE_TIMEOUT_S) and not isinstance(probe, ContainerProbe):
+        if isinstance(probe, DescriptiveProbe) and PROCESS_CPU_SECONDS in probe.metrics:
+            with self._counters_lock:  # Its unread CPU time must not count as that of other programs.
+                self._delayed_nodes.add(probe.node)
+        if self._watchdog.has_timed_out(probe, PROBE_TIMEOUT_S) and probe.name != ContainerProbe.name:
             self._report_failure(probe, reason)
             return
         if self._watchdog.has_response(probe):

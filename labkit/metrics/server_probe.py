@@ -62,6 +62,7 @@ _SET_TIMEOUT = """
 SELECT set_config(name, least(nullif(setting::int, 0), 2000)::text, false) FROM pg_settings
 WHERE name = 'statement_timeout'"""
 _PING_CONNECT_TIMEOUT_S = 10
+_NO_CONNECTION_SLOT = ("too many clients", "connection slots are reserved")  # A failed login has no SQLSTATE.
 _WAL_SIZE_QUERY = "SELECT count(*), coalesce(sum(size), 0)::float8 FROM pg_ls_waldir()"
 # pg_ls_waldir() calls stat() on every file, a few µs each. List a pg_wal of thousands of files less often.
 _WAL_SIZE_PAUSE_PER_FILE_S = 0.001
@@ -235,7 +236,10 @@ class ServerStatisticsProbe(Probe):
         return readings + self._lags.record_primary(self.node, sample, state, [n.name for n in self._list_members()])
 
     async def ping(self) -> bool:
-        """Return whether the server runs a query on a new connection. A mere login may reach only a pooler."""
+        """Return whether the server runs a query on a new connection, or refuses that for lack of a slot.
+
+        A mere login may reach only a pooler.
+        """
         try:
             conninfo = await asyncio.to_thread(self._build_conninfo, connect_timeout=_PING_CONNECT_TIMEOUT_S)
             connection = await psycopg.AsyncConnection.connect(conninfo, autocommit=True)
@@ -245,8 +249,8 @@ class ServerStatisticsProbe(Probe):
             finally:
                 self._ping_connections.remove(connection)
                 connection.pgconn.finish()
-        except (ClusterError, psycopg.Error, OSError):
-            return False
+        except (ClusterError, psycopg.Error, OSError) as error:
+            return any(refusal in str(error) for refusal in _NO_CONNECTION_SLOT)
         return True
 
     async def _read_staleness(self, *, is_streaming: bool) -> list[Reading]:

@@ -306,7 +306,7 @@ def _record_cluster(run: Run, p: ServerParameters, cluster: Cluster) -> None:
             for node in cluster.nodes
         ],
     )
-    if limits := read_container_limits(cluster):
+    if limits := read_container_limits(cluster, run.record_event):
         run.update(container_limits=limits)
 
 

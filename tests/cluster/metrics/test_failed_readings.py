@@ -21,6 +21,7 @@ from fixtures.optional_programs import needs
 
 import labkit
 from labkit.analysis.frames.containers import list_idle_containers
+from labkit.clusters.providers.docker.container import ContainerControl
 from labkit.clusters.waiting import wait_until
 from labkit.metrics.container_probe import ContainerProbe
 from labkit.results.schema.events import ProbeLate, ReadingFailed
@@ -252,3 +253,12 @@ def test_a_container_whose_statistics_hang_was_not_down(stack, monkeypatch):
     check_load_is_intact(run)
     assert "postgres-exporter" in {event.node for event in run.events_of(ProbeLate)}
     assert "postgres-exporter" not in list_idle_containers([run])
+
+
+@needs("docker")
+@pytest.mark.parametrize("method", ["read_limits", "find_separate_kernel"])
+def test_failed_reading_before_the_load_is_named(stack, monkeypatch, method):
+    monkeypatch.setattr(ContainerControl, method, fail)
+    run = labkit.load_test(labkit.compose(stack.name, service="db-master"), "SELECT 1", duration_s=1, **LOAD)
+    check_load_is_intact(run)
+    check_failure_is_named_once(run)

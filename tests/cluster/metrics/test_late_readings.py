@@ -1,16 +1,19 @@
 """A late reading of a live server is no failure, and a frozen server is one, also after a late reading."""
 
+import asyncio
 import contextlib
 import time
 
 import psutil
+import psycopg
 import pytest
 from fixtures.clusters import paused, shared_cluster
 
 from labkit.clusters.waiting import wait_until
 from labkit.metrics import Sampler
+from labkit.metrics.backend_process_probe import BackendProcessProbe
 from labkit.metrics.probe import Probe
-from labkit.metrics.server_probe import APPLICATION_NAME
+from labkit.metrics.server_probe import APPLICATION_NAME, ServerStatisticsProbe
 from labkit.results.schema.events import ProbeFailed, ProbeLate, ProbeRecovered
 from labkit.results.store import RunStore
 
@@ -99,3 +102,26 @@ def test_sampler_that_is_always_late_still_finds_a_frozen_node(cluster, run):
     node = cluster.replicas()[0]
     with paused(node), Sampler([node], run, 0.25, probes=[BlockingProbe(1000, 0.7)]):
         wait_for_event(run, ProbeFailed)
+
+
+def test_late_reading_of_a_backends_process_is_no_outage_and_no_other_program(run):
+    class LateProbe(BackendProcessProbe):
+        async def read(self):
+            await asyncio.sleep(600)
+
+    with Sampler([], run, 0.25, probes=[LateProbe("backend", [psutil.Process()], list)]) as sampler:
+        wait_until(lambda: run.events_of(ProbeLate), 60, "the late reading", interval_s=0.1)
+        wait_for_ticks(sampler, 8)
+        usage = sampler.cpu_counters().usage_between(0, run.now_ns())
+    assert not run.events_of(ProbeFailed)
+    assert usage is None or usage.others is None
+
+
+def test_server_without_a_free_connection_slot_responds_to_a_ping(cluster, run):
+    node = cluster.replicas()[0]
+    (probe,) = (each for each in Sampler([node], run, 0.25)._every_tick if isinstance(each, ServerStatisticsProbe))
+    slots = int(node.settings("max_connections")["max_connections"])
+    with contextlib.ExitStack() as connections:
+        with pytest.raises(psycopg.OperationalError, match="too many clients"):
+            [connections.enter_context(psycopg.connect(node.own_conninfo())) for _ in range(slots + 1)]
+        assert asyncio.run(probe.ping())
