@@ -46,6 +46,7 @@ def print_to_pdf(page: Path) -> Path:
     Raises LabkitError if there is no browser or printing fails.
     """
     target = page.with_suffix(".pdf")
+    target.unlink(missing_ok=True)  # After a failure, an earlier page's PDF must not pass for this one's.
     target.write_bytes(convert_to_pdf(page.read_bytes()))
     return target
 
@@ -109,8 +110,11 @@ def _run_browser(command: Sequence[str], log: Path) -> Iterator[subprocess.Popen
 
 
 def _end_browser(browser: subprocess.Popen[bytes]) -> None:
-    """Give a browser time to exit and remove its temporary files, then kill its remaining processes."""
+    """Let a browser exit and remove its temporary files, if need be after SIGTERM. Then kill its other processes."""
     try:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            browser.wait(_EXIT_DEADLINE_S)
+        browser.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
             browser.wait(_EXIT_DEADLINE_S)
     finally:

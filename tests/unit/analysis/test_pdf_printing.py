@@ -47,6 +47,21 @@ def test_browser_that_stays_is_ended_with_its_child_once_the_file_is_complete(in
     wait_until(lambda: all(map(has_ended, pids)), 30, "the browser's end")
 
 
+def test_browser_that_stays_may_clean_up(install_browser):
+    install_browser("trap 'touch ~/cleaned; exit' TERM", "sleep 200 &", FINISH, "wait")
+    assert pdf.convert_to_pdf(b"") == COMPLETE
+    assert (Path.home() / "cleaned").exists()
+
+
+def test_failure_leaves_no_pdf_of_an_earlier_page(install_browser, tmp_path):
+    install_browser("exit 1")
+    for name in ("report.html", "report.pdf"):
+        (tmp_path / name).touch()
+    with pytest.raises(LabkitError):
+        pdf.print_to_pdf(tmp_path / "report.html")
+    assert not (tmp_path / "report.pdf").exists()
+
+
 @pytest.mark.parametrize("command", ["exit 0", "sleep 200"])
 def test_incomplete_file_is_an_error(install_browser, monkeypatch, command):
     monkeypatch.setattr(pdf, "_DEADLINE_S", 0.5)
