@@ -39,7 +39,8 @@ _RESTORE_BACKEND = make_text_remedy(
 )
 _READ_FROM_PRIMARY = make_text_remedy(f"if a registration reads from a replica, {_RESTART_ADVICE}")
 _LOWER_WRITERS = make_text_remedy(
-    "if registrations are slow, as with a costly password hash, set writers = 1, and run this cell again"
+    "if registrations are slow, as with a costly password hash, set writers = 1, and run all cells again with the "
+    "reads on the primary"
 )
 _SETTINGS_PENDING = (
     "The lab's replication settings are still in place. After a failover, `stack.undo_failover(discard_writes=True)` "
