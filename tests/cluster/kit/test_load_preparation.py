@@ -1,12 +1,21 @@
-"""The work that is done ahead of a comparison: the workloads' data, and the keys of its logins."""
+"""The preparation of a load: the workloads' data, the keys of its logins, and the order of clean-up."""
+
+import contextlib
+import signal
 
 import psutil
 import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+import labkit
+from labkit._internal import interrupts
+from labkit.clusters import operation_events
+from labkit.kit import load_tests
+from labkit.kit.measuring import prepared_load, user_scripts
 from labkit.kit.measuring.scram_keys import add_scram_keys
 from labkit.loadgen.dataset import DatasetSpec
+from labkit.loadgen.generator import generator_pool
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads import create_workload
 
@@ -31,3 +40,52 @@ def test_closing_the_generators_abandons_their_preloading():
     (preloading,) = generators._preloading
     assert preloading.cancelled() or preloading.exception() is not None
     assert [psutil.pid_exists(pid) for pid in generators.pids] == [False]
+
+
+@pytest.fixture(scope="module")
+def seeded(lab_data):
+    del lab_data
+    with labkit.cluster(replicas=0) as cluster:
+        labkit.seed(cluster, users=1000)
+        yield cluster
+
+
+def record_exits(monkeypatch, exits, **context_managers):
+    """Append each context manager's keyword to `exits` when its with-block has ended."""
+
+    def wrap(step, original):
+        @contextlib.contextmanager
+        def recording(*arguments, **options):
+            with contextlib.ExitStack() as stack:
+                stack.callback(exits.append, step)
+                yield stack.enter_context(original(*arguments, **options))
+
+        return recording
+
+    for step, (module, name) in context_managers.items():
+        monkeypatch.setattr(module, name, wrap(step, getattr(module, name)))
+
+
+def test_sigterm_ends_a_load_from_the_inside_out(seeded, monkeypatch):
+    exits = []
+
+    def measure_until_sigterm(*_):
+        seeded.primary().configure({"work_mem": "5MB"})  # After an operation, the run gets the server log.
+        signal.raise_signal(signal.SIGTERM)
+
+    monkeypatch.setattr(load_tests, "measure_arms", measure_until_sigterm)
+    monkeypatch.setattr(load_tests, "save_logs", lambda *_, **__: exits.append("log"))
+    record_exits(
+        monkeypatch,
+        exits,
+        operations=(operation_events, "listen_for_operations"),
+        sampler=(prepared_load, "sample_all_metrics"),
+        table=(user_scripts, "lock_users_table"),
+        run=(load_tests, "run_on_existing_cluster"),
+        generators=(generator_pool, "borrow_generators"),
+    )
+    with pytest.raises(interrupts.Terminated), interrupts.raise_on_sigterm(then_end=False):
+        labkit.load_test(seeded, "get-user", label="terminated")
+    # The sampler listens for operations too.
+    assert exits == ["operations", "operations", "sampler", "table", "log", "run", "generators"]
+    assert labkit.open_run("terminated").status == "failed"
