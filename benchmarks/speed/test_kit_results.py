@@ -1,4 +1,4 @@
-"""The programs of docs/python.md and lab 3 show the expected differences in speed."""
+"""The programs of docs/python.md show the expected differences in speed."""
 
 import os
 

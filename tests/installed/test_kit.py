@@ -21,4 +21,4 @@ def test_library_example_programs_run_in_a_notebook_and_show_each_figure_once(tm
     config = Config(KernelManager={"transport": "ipc", "ip": str(tmp_path / "ipc")})
     nbclient.execute(notebook, timeout=600, config=config)
     images = [sum("image/png" in output.get("data", {}) for output in cell.outputs) for cell in notebook.cells[::2]]
-    assert images == [2, 0, 1, 1, 0, 0, 1, 1, 1, 0]
+    assert images == [2, 0, 1]

@@ -28,26 +28,6 @@ from labkit.errors import BadInput, ClusterError, Declined
 pytestmark = [needs("docker"), pytest.mark.long, pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(900)]
 
 _BLOCKS = [code for _, code in manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "own_stack.md")]
-# The two loss experiments of lab 4, in short form.
-CYCLE = """\
-for mode in ["async", "ANY 1"]:
-    if mode == "async":
-        stack.synchronous("off")
-    else:
-        stack.synchronous("ANY", 1)
-
-    with labkit.background_load(stack, register, vus=10, label=mode) as writes:
-        for replica in stack.replicas():
-            writes.wait_for_acknowledged(30)
-            replica.disconnect()  # it stops streaming, and still serves queries
-        if mode == "async":  # with ANY 1, commits now wait
-            writes.wait_for_acknowledged(30)  # writes that no replica has
-        stack.primary().kill()
-
-    new = stack.failover(accept_data_loss=mode == "async")  # also reconnects the replicas
-    print(labkit.audit(writes.run, on=new, table="users", column="id"))
-    stack.undo_failover(discard_writes=True)
-"""
 REBUILD = next(code for code in _BLOCKS if "pg_basebackup" in code)
 # The replicas copy a pg_hba.conf without the replication line. Logs are in GMT, PostgreSQL's default.
 PRIMARY_SCRIPT = SERVER_SCRIPT.replace(
@@ -94,21 +74,35 @@ def write_record_of_0_6_0(stack, record):
     stack._records._get_path("failover").write_text(json.dumps(fields))
 
 
+def fail_over_and_undo(stack, after_failover, *, is_async):
+    """Kill the primary while its replicas are disconnected, fail over and undo. Return the run and its audit."""
+    if is_async:
+        stack.synchronous("off")
+    else:
+        stack.synchronous("ANY", 1)
+    with labkit.background_load(stack, "insert", rate=50, connections=2) as writes:
+        for replica in stack.replicas():
+            writes.wait_for_acknowledged(30)
+            replica.disconnect()
+        if is_async:  # with ANY 1, commits now wait
+            writes.wait_for_acknowledged(30)  # writes that no replica has
+        stack.primary().kill()
+
+    new = stack.failover(accept_data_loss=is_async)
+    audit = labkit.audit(writes.run, on=new)
+    assert list(stack.primary().sql("SELECT state FROM pg_stat_replication").state) == ["streaming"]
+    stack.primary().sql("CREATE TABLE discarded ()")
+    after_failover()
+    stack.undo_failover(discard_writes=True)
+    return writes.run, audit
+
+
 def run_cycle(stack, after_failover=lambda: None):
-    """Run the manual's program with the workload "insert"."""
-    old, audits, slots = stack.primary(), [], "SELECT slot_name FROM pg_replication_slots ORDER BY 1"
+    """Fail over and undo in both replication modes, and check that the stack is as before."""
+    old, slots = stack.primary(), "SELECT slot_name FROM pg_replication_slots ORDER BY 1"
     slots_before = old.sql(slots)
-
-    def record(audit):
-        audits.append((variables["writes"].run, audit))
-        assert list(stack.primary().sql("SELECT state FROM pg_stat_replication").state) == ["streaming"]
-        stack.primary().sql("CREATE TABLE discarded ()")
-        after_failover()
-
-    variables = {"labkit": labkit, "stack": stack, "register": "insert", "print": record}
-    program = CYCLE.replace(', table="users", column="id"', "")
-    exec(program.replace("vus=10", "rate=50, connections=2"), variables)
-    (run, asynchronous), (_, quorum) = audits
+    run, asynchronous = fail_over_and_undo(stack, after_failover, is_async=True)
+    _, quorum = fail_over_and_undo(stack, after_failover, is_async=False)
     assert 30 <= asynchronous.lost < asynchronous.acknowledged
     assert quorum.passed, quorum
     assert stack.lost_commits == 0

@@ -1,4 +1,4 @@
-"""The wait events and the cascade of docs/python.md, and short forms of lab 5, with assertions on their results."""
+"""The wait events and the cascade of docs/python.md, a sampled query of slots, and a load on an added replica."""
 
 import re
 import time
@@ -10,61 +10,15 @@ import labkit
 
 (WAITS,) = kit_programs.read_programs("Find out why")
 (CASCADE,) = kit_programs.read_programs("Build nodes by hand")
-OWN_SAMPLE = """
-retained = "SELECT slot_name, pg_current_wal_lsn() - restart_lsn AS bytes FROM pg_replication_slots"
-with labkit.background_load(cluster, "insert", vus=4, sample={"retained WAL": retained}) as writes:
-    time.sleep(3)
-    cluster.replicas()[0].stop()
-    time.sleep(5)
-writes.run.plot(["throughput", "retained WAL"])
-writes.run.samples("retained WAL")  # second, and the query's columns
-"""
-BASE_BACKUP = """
-node = cluster.add_node("pg4")  # stopped, with a port and an empty data directory
-source = cluster.primary().conninfo("replication")
-node.run("pg_basebackup", "-d", source, "-D", node.data_directory, "-R", "-C", "-S", "pg4", "-c", "fast")
-node.start()
-labkit.load_test(cluster, "get-user", on=node).plot(["throughput", "cpu", "lag"])
-cluster.remove_node(node)
-"""
-SUBSCRIPTION = """
-cluster = labkit.up("logical", replicas=1, settings={"wal_level": "logical"})
-primary = cluster.primary()
-subscriber = cluster.add_node("subscriber", initdb=True)  # running, with labkit's roles and database
-for node in (primary, subscriber):
-    node.sql("CREATE TABLE notes (id bigserial PRIMARY KEY)")
-primary.sql("CREATE PUBLICATION notes FOR TABLE notes")
-subscriber.sql(f"CREATE SUBSCRIPTION notes CONNECTION '{primary.conninfo()}' PUBLICATION notes")
-
-subscriber.sql("INSERT INTO notes VALUES (100)")  # will conflict
-run = labkit.load_test(cluster, "INSERT INTO notes DEFAULT VALUES", rate=50, duration_s=5)
-run.plot("lag")  # the subscriber's lag rises from the conflict on
-subscriber.log("conflict|duplicate key")
-"""
-RECOVERY = """
-cluster = labkit.up("pitr", replicas=0, settings={"archive_mode": "on"})
-primary, restored, archive = cluster.primary(), cluster.add_node("restored"), cluster.directory("archive")
-primary.configure({"archive_command": f"cp %p {archive}/%f"})
-restored.run("pg_basebackup", "-d", primary.conninfo("replication"), "-D", restored.data_directory, "-c", "fast")
-
-primary.sql("CREATE TABLE orders AS SELECT generate_series(1, 100) AS id")
-before_drop = primary.sql("SELECT now()::text AS time").time[0]
-primary.sql("DROP TABLE orders")
-cluster.wait_for_archive()  # switches the WAL segment, and waits until it is archived
-
-recovery = {"restore_command": f"cp {archive}/%f %p", "recovery_target_time": before_drop}
-restored.start(signal="recovery", settings=recovery)
-restored.sql("SELECT count(*) FROM orders")  # 100
-"""
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 
 
-def run_program(program, cluster=None):
-    """Execute a program with lighter loads, and return its variables."""
+def run_program(program, cluster):
+    """Execute a program of the manual with lighter loads, and return its variables."""
     program = re.sub(r'("insert", vus=4)', r"\1, think_s=0.02", program)
-    program = re.sub(r'("get-user", on=node|think_s=0.02)\)\.plot', r"\1, duration_s=2).plot", program)
-    variables = {"labkit": labkit, "time": time, "cluster": cluster}
+    program = re.sub(r"(think_s=0.02)\)\.plot", r"\1, duration_s=2).plot", program)
+    variables = {"labkit": labkit, "cluster": cluster}
     exec(program, variables)
     return variables
 
@@ -79,13 +33,6 @@ def cluster():
     labkit.seed(cluster, users=1000)
     yield cluster
     labkit.down("programs", purge=True)
-
-
-@pytest.fixture
-def own_clusters_are_removed():
-    yield
-    for name in ("logical", "pitr"):
-        labkit.down(name, purge=True)
 
 
 def test_main_wait_is_sync_rep_when_the_replicas_are_delayed(cluster):
@@ -104,7 +51,12 @@ def test_main_wait_is_sync_rep_when_the_replicas_are_delayed(cluster):
 
 
 def test_retained_wal_rises_only_for_the_stopped_replica(cluster):
-    run = run_program(OWN_SAMPLE, cluster)["writes"].run
+    query = "SELECT slot_name, pg_current_wal_lsn() - restart_lsn AS bytes FROM pg_replication_slots"
+    with labkit.background_load(cluster, "insert", vus=4, think_s=0.02, sample={"retained WAL": query}) as writes:
+        time.sleep(3)
+        cluster.node("pg2").stop()
+        time.sleep(5)
+    run = writes.run
 
     (stopped_s,) = labkit.frames.faults(run).second
     retained = run.samples("retained WAL").pivot_table(index="second", columns="slot_name", values="bytes")
@@ -114,10 +66,15 @@ def test_retained_wal_rises_only_for_the_stopped_replica(cluster):
     assert later.pg3.median() < later.pg2.median() / 2
 
 
+@pytest.mark.quick
 def test_replica_from_pg_basebackup_serves_reads_and_leaves_nothing_behind(cluster):
-    node = run_program(BASE_BACKUP, cluster)["node"]
+    node, source = cluster.add_node("pg4"), cluster.primary().conninfo("replication")
+    node.run("pg_basebackup", "-d", source, "-D", node.data_directory, "-R", "-C", "-S", "pg4", "-c", "fast")
+    node.start()
+    run = labkit.load_test(cluster, "get-user", on=node, duration_s=2)
+    run.plot(["throughput", "cpu", "lag"])
+    cluster.remove_node(node)
 
-    run = open_last_run()
     assert run.passed
     assert set(run.requests().node) == {"pg4"}
     assert set(run.resources().query("node == 'pg4'").role) == {"replica"}
@@ -135,26 +92,3 @@ def test_cascade_has_one_synchronous_replica_and_lag_for_both(cluster):
     run = open_last_run()
     assert run.passed
     assert set(run.resources().dropna(subset="lag_bytes").node) >= {"pg2", "pg3"}
-
-
-@pytest.mark.usefixtures("own_clusters_are_removed")
-def test_subscriber_stops_at_the_conflict_and_its_lag_rises():
-    variables = run_program(SUBSCRIPTION)
-    cluster, subscriber = variables["cluster"], variables["subscriber"]
-
-    assert cluster.primary().name == "pg1"
-    assert subscriber.sql("SELECT max(id) FROM notes").iloc[0, 0] == 100
-    assert subscriber.log("conflict|duplicate key").message.str.contains(r"\(id\)=\(100\)").any()
-    lag = variables["run"].resources().query("node == 'subscriber'").lag_bytes.dropna()
-    assert lag.iloc[-1] > lag.iloc[0]
-    assert lag.iloc[-1] > 5000  # over 100 commits
-
-
-@pytest.mark.quick
-@pytest.mark.usefixtures("own_clusters_are_removed")
-def test_point_in_time_recovery_returns_the_100_dropped_rows():
-    variables = run_program(RECOVERY)
-
-    assert variables["restored"].sql("SELECT count(*) FROM orders").iloc[0, 0] == 100
-    assert variables["primary"].sql("SELECT to_regclass('orders') IS NULL").iloc[0, 0]
-    assert variables["cluster"].replicas() == []

@@ -18,9 +18,3 @@ def test_documented_library_example_programs_give_expected_results_in_docker(tmp
         kit_programs.run_as_script(kit_programs.cells("docker", name), tmp_path)
     finally:
         labkit.down(name, provider="docker", purge=True)
-
-
-def test_documented_program_with_a_temporary_cluster_gives_expected_results(tmp_path):
-    """Docker refuses `delay`, so the other test leaves this program out."""
-    (program,) = (cell for cell in kit_programs.cells() if "labkit.cluster(" in cell)
-    kit_programs.run_as_script(["import labkit", program, kit_programs.MEDIANS], tmp_path)
