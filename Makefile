@@ -1,5 +1,14 @@
 # `make help` lists the targets. `make report` and `make test` need only Linux or macOS, Python 3.11 or later, and make.
 
+# make inspects .venv only once, so it would not notice that `clean` has deleted it. Give each goal a make of its own.
+ifneq ($(and $(filter clean,$(MAKECMDGOALS)),$(word 2,$(MAKECMDGOALS))),)
+.PHONY: each-goal $(MAKECMDGOALS)
+$(sort $(MAKECMDGOALS)): each-goal
+	@:
+each-goal:
+	@for goal in $(MAKECMDGOALS); do $(MAKE) --no-print-directory $$goal || exit; done
+else
+
 PYTHON ?= python3
 VENV   ?= .venv
 BIN    := $(VENV)/bin
@@ -218,3 +227,5 @@ $(VENV)/.installed $(VENV)/.installed-site $(VENV)/.installed-dev: pyproject.tom
 	@VIRTUAL_ENV=$(VENV) $(UV) pip install --quiet -c constraints.txt -e '$(PACKAGES)'
 	@$(BIN)/python -I -S $(RELOCATION_SCRIPT) $(VENV)
 	@touch $(VENV)/.installed $@
+
+endif # `clean` with other goals

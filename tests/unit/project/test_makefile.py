@@ -161,6 +161,17 @@ def test_environment_without_a_working_python_is_rebuilt_and_added_packages_are_
     assert list_files(original) == before
 
 
+@pytest.mark.parametrize("has_python", [True, False])
+@pytest.mark.parametrize("goals", ["clean install", "-j2 clean install-dev", "install clean install"])
+def test_goal_after_clean_gets_a_new_environment(original, goals, has_python):
+    write_program(original / "tools/uv", (original / ".venv/bin/uv").read_text())
+    if not has_python:
+        (original / ".venv/bin/python").unlink()
+    run(original, f'PATH="$PWD/tools:$PATH" make {goals} && .venv/bin/python -c pass')
+    assert (original / ".venv/.installed").exists()
+    assert not (original / ".venv" / PACKAGES / "added_by_user-1.0.dist-info").exists()
+
+
 def test_activated_clone_with_a_space_installs_with_its_own_uv(tmp_path):
     clone = create_clone(tmp_path.resolve() / "my courses")
     run(clone, "rm .venv/.installed* && . .venv/bin/activate && make report")
