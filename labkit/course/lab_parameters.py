@@ -19,6 +19,7 @@ from labkit.clusters.providers.provider_metadata import OfferedProviderName
 from labkit.clusters.system import machine
 from labkit.course import memory_limit
 from labkit.course.own_stack.capacity import MAX_AUTO_USERS
+from labkit.course.own_stack.discovery import backend_api
 from labkit.course.own_stack.discovery.backend_api import ADDED_PARAMETERS
 from labkit.course.own_stack.example_stack import DEFAULT_URL
 from labkit.course.own_stack.lab_project import find_mode_and_consent_problems
@@ -28,6 +29,7 @@ from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.http_api import http
 from labkit.kit.parameters import notebook_parameters
 from labkit.kit.parameters.base import AUTO, Parameters, param, param_with_new_default
+from labkit.kit.parameters.notebook_parameters import ParameterLine
 
 _LAB_1_REPLICAS = 2
 
@@ -51,10 +53,11 @@ class LabParameters(Parameters):
     """The parameters that a load records unchanged, by the variable that the load's cell assigns."""
     variables_changed_by_load: ClassVar[tuple[str, ...]] = ()
     """The variables with servers whose state after the lab's load is a result of that run."""
-    added_parameters: ClassVar[tuple[str, ...]] = ()
-    """The parameters that older saved copies of the lab lack. In such a copy, the name only tags a job.
+    added_parameters: ClassVar[Mapping[str, ParameterLine | None]] = {}
+    """The parameters that older saved copies of the lab lack. There, the name is a tag or the student's own variable.
 
-    A parameter that takes effect in such a copy, as `fail_if` and `openapi_path` do, does not belong here.
+    None marks a parameter that takes effect once a student adds it to the parameter cell. One that takes effect even
+    without that, as `fail_if` and `openapi_path` do, does not belong here.
     """
     without_spelling_check: ClassVar[tuple[str, ...]] = ()
     """The added parameters for which a similar name is only a tag in every copy, because jobs may already use it."""
@@ -103,8 +106,14 @@ class LabParameters(Parameters):
     @classmethod
     def _list_names(cls, namespace: Mapping[str, Any]) -> list[str]:
         """List the parameters of this copy of the lab."""
-        absent = [name for name in cls.added_parameters if not notebook_parameters.is_declared_by_lab(namespace, name)]
+        absent = [name for name in cls.added_parameters if not cls._uses_added_parameter(namespace, name)]
         return [row["name"] for row in cls.table() if row["name"] not in absent]
+
+    @classmethod
+    def _uses_added_parameter(cls, namespace: Mapping[str, Any], name: str) -> bool:
+        if line := cls.added_parameters[name]:
+            return notebook_parameters.has_parameter_line(namespace, name, line)
+        return notebook_parameters.is_declared_by_lab(namespace, name)
 
     @classmethod
     def _select_used_values(cls, values: dict[str, Any]) -> dict[str, Any]:
@@ -128,7 +137,10 @@ class ReadReplicasLab(LabParameters):
         "node_memory": memory_limit.LABEL,
     }
     setup_parameters = ("provider", "users", "node_memory")
-    added_parameters = ("processes", "node_memory")
+    added_parameters: ClassVar = {
+        "processes": ParameterLine("connections", "load generators;"),
+        "node_memory": ParameterLine("quota_cpus", "memory limit of each server in Docker;"),
+    }
     without_spelling_check = ("node_memory",)
     load_options: ClassVar = {
         "runs": ("users", "vus", "connections", "policy", "duration_s"),
@@ -201,7 +213,7 @@ class FailoverLab(_LabThatKills):
         "lag_s": "seconds of writing after each disconnection",
     }
     setup_parameters = ("provider", "mode")
-    added_parameters = ("control",)
+    added_parameters: ClassVar = {"control": ParameterLine("mode", "also run the other mode")}
     without_spelling_check = ("control",)
     load_options: ClassVar = {"writes": ("vus",)}
     variables_changed_by_load = ("replicas",)
@@ -245,8 +257,13 @@ class OwnStackLab(LabParameters):
         "write_s": "seconds of writing before any failure",
     }
     setup_parameters = ("project",)
-    added_parameters = ("repeats", "allow_overload", "allow_quota", *ADDED_PARAMETERS)
-    without_spelling_check = ADDED_PARAMETERS
+    added_parameters: ClassVar = {
+        "repeats": ParameterLine("duration_s", "pairs of loads;"),
+        "allow_overload": None,
+        "allow_quota": None,
+        **ADDED_PARAMETERS,
+    }
+    without_spelling_check = tuple(ADDED_PARAMETERS)
     can_resume = True
 
     project: Any = None
@@ -267,6 +284,12 @@ class OwnStackLab(LabParameters):
     check_reads: bool = True
     allow_overload: bool = False
     allow_quota: bool = False
+
+    @classmethod
+    def _uses_added_parameter(cls, namespace: Mapping[str, Any], name: str) -> bool:
+        if name in ADDED_PARAMETERS:
+            return backend_api.uses_search_parameter(namespace, name)
+        return super()._uses_added_parameter(namespace, name)
 
     def choose_automatic_value(self, name: str) -> int:
         del name
@@ -294,17 +317,14 @@ class OwnStackLab(LabParameters):
         return problems + self._find_request_problems()
 
     def _find_request_problems(self) -> list[str]:
-        problems = []
-        if self.search_method is not None and str(self.search_method).upper() not in ("GET", "POST"):
-            problems.append('search_method: expected "GET" or "POST", or None to let the lab find it')
+        of_search = (backend_api.find_search_parameter_problem(name, getattr(self, name)) for name in ADDED_PARAMETERS)
+        problems = [problem for problem in of_search if problem]
         not_dicts = {
-            "search_json": self.search_json and not isinstance(self.search_json, Mapping),
             "login_json": self.login_json is not None and not isinstance(self.login_json, Mapping),
             "search_query": self.search_query and not isinstance(self.search_query, Mapping | list | tuple),
             "register_json": isinstance(self.register_json, str) and self.register_json.lstrip().startswith("{"),
         }
-        advice = "expected a dict; pass one with papermill -y or -f, because -p passes text"
-        problems += [f"{name}: {advice}" for name, is_wrong in not_dicts.items() if is_wrong]
+        problems += [f"{name}: {backend_api.DICT_ADVICE}" for name, is_wrong in not_dicts.items() if is_wrong]
         return problems
 
 

@@ -179,6 +179,45 @@ def test_newer_parameter_is_a_tag_in_a_saved_copy_without_it(number, name, capsy
     assert "x" not in [*lab.label_variables(variables).values(), *lab.select_conditions(variables).values()]
 
 
+def run_edited_cell(number, name, *, keeps_place, comment=""):
+    """Return the variables of a lab whose line for `name` is retyped with the value [1], in place or at the end."""
+    lines = read_parameter_cell(number).splitlines()
+    position = next(index for index, line in enumerate(lines) if line.startswith(f"{name} ="))
+    del lines[position]
+    lines.insert(position if keeps_place else len(lines), f"{name} = [1]  {comment}")
+    variables = {"In": ["\n".join(lines)]}
+    exec(variables["In"][0], variables)
+    return variables
+
+
+ADDED_LINES = [
+    (number, name, line)
+    for number, lab in LAB_PARAMETERS.items()
+    for name, line in lab.added_parameters.items()
+    if line
+]
+
+
+@pytest.mark.parametrize(("number", "name", "line"), ADDED_LINES)
+def test_students_own_variable_with_a_newer_parameters_name_is_not_checked(number, name, line):
+    variables, lab = run_edited_cell(number, name, keeps_place=False), LAB_PARAMETERS[number]
+    lab.check_variables(variables)
+    assert variables[name] == [1]
+    assert [1] not in lab.label_variables(variables).values()
+
+    assert f"# {line.comment}" in read_parameter_cell(number)
+    for edit in ({"keeps_place": True}, {"keeps_place": False, "comment": f"# {line.comment}"}):
+        with pytest.raises(labkit.BadInput, match=name):
+            lab.check_variables(run_edited_cell(number, name, **edit))
+
+
+@pytest.mark.parametrize(("name", "value"), [("search_method", "post"), ("allow_quota", "true")])
+def test_parameter_that_a_student_adds_to_a_saved_lab_4_takes_effect(name, value):
+    variables = run_saved_copy(4, name, "")
+    variables["In"][0] += f"\n{name} = {value!r}"
+    assert getattr(LAB_PARAMETERS[4].check_variables(variables | {name: value}), name) in ("post", True)
+
+
 def test_saved_copy_still_checks_fail_if():
     with pytest.raises(labkit.BadInput, match="fail_if"):
         LAB_PARAMETERS[1].check_variables(run_saved_copy(1, "processes", "fail_if = 'x'"))

@@ -17,11 +17,10 @@ from labkit.clusters.providers.compose import saved_settings
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.system import containerization, external_commands
 from labkit.course.own_stack.discovery import api_discovery, backend_ports, rejected_requests
-from labkit.course.own_stack.discovery.backend_api import ADDED_PARAMETERS, BackendApi, mask_text
+from labkit.course.own_stack.discovery.backend_api import ADDED_PARAMETERS, BackendApi, mask_text, uses_search_parameter
 from labkit.course.own_stack.example_stack import DEFAULT_URL, compose_example
 from labkit.errors import BadInput, RunNotFound
 from labkit.kit.measuring.notebook_runs import SERIES_NAMES
-from labkit.kit.parameters.notebook_parameters import is_declared_by_lab
 from labkit.results import run_labels
 from labkit.results.store import Run, read_run
 
@@ -106,7 +105,7 @@ class LabProject:
         earlier_urls = backend_ports.list_client_urls(stack) if startup_s and not parameters.get("url") else []
         self._move_reads_back()
         # In a saved copy that lacks a parameter, a variable of that name only tags a job.
-        absent = dict.fromkeys(name for name in ADDED_PARAMETERS if not is_declared_by_lab(parameters, name))
+        absent = dict.fromkeys(name for name in ADDED_PARAMETERS if not uses_search_parameter(parameters, name))
         api = api_discovery.find_api(
             stack, {**parameters, **absent}, startup_s, guess_login=bool(absent), earlier_urls=earlier_urls
         )

@@ -5,12 +5,13 @@ from __future__ import annotations
 import ast
 import contextlib
 import difflib
+import itertools
 import operator
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from labkit._internal import tracebacks
 from labkit._internal.notice_records import print_and_record
@@ -93,10 +94,32 @@ def _is_papermill_cell(source: str) -> bool:
 
 def is_declared_by_lab(namespace: Mapping[str, Any], name: str) -> bool:
     """Return whether a lab's own parameter cell has set `name`. Outside a notebook, every variable counts."""
+    return bool(_list_declaring_cells(namespace, name)) if "In" in namespace else name in namespace
+
+
+class ParameterLine(NamedTuple):
+    """The line that a release added to a lab's parameter cell: the parameter above it, and how its comment begins."""
+
+    below: str
+    comment: str
+
+
+def has_parameter_line(namespace: Mapping[str, Any], name: str, line: ParameterLine) -> bool:
+    """Return whether a lab's parameter cell sets `name` in the lab's own line, and not in one that a student added.
+
+    The line's place or its comment suffices, because students move lines and retype them.
+    """
     if "In" not in namespace:
         return name in namespace
+    return any(
+        f"# {line.comment}" in code or (line.below, name) in itertools.pairwise(_parse_cell_assignments(code))
+        for code in _list_declaring_cells(namespace, name)
+    )
+
+
+def _list_declaring_cells(namespace: Mapping[str, Any], name: str) -> list[str]:
     cells = (code for code in namespace["In"] if isinstance(code, str) and not _is_papermill_cell(code))
-    return any(name in code and _parse_cell_assignments(code).keys() >= {name, "cluster_name"} for code in cells)
+    return [code for code in cells if name in code and _parse_cell_assignments(code).keys() >= {name, "cluster_name"}]
 
 
 def check_parameter_names(namespace: Mapping[str, Any], known: Sequence[str], added: Sequence[str] = ()) -> list[str]:
