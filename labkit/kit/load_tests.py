@@ -12,7 +12,7 @@ import math
 import numbers
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Unpack
@@ -35,7 +35,7 @@ from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.interleaved_time_slices import measure_arms
 from labkit.kit.measuring.measured_rounds import plan_rounds
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources
-from labkit.kit.measuring.prepared_load import PreparedLoad, start_measurement
+from labkit.kit.measuring.prepared_load import LoadPlan, PreparedLoad, plan_load, reserve_users_table, start_measurement
 from labkit.kit.measuring.run_setup import LogPosition, read_log_position, run_on_existing_cluster, save_logs
 from labkit.kit.option_table import append_option_table
 from labkit.kit.option_types import BackgroundLoadKeywords, Integer, LoadTestKeywords
@@ -47,9 +47,8 @@ from labkit.loadgen.dataset import DatasetSpec
 from labkit.loadgen.generator import generator_pool, write_load
 from labkit.loadgen.generator.background_job import BackgroundJob
 from labkit.loadgen.generator.live_view import is_in_jupyter
-from labkit.loadgen.workloads import create_workload
+from labkit.loadgen.http_api.workload import ApiWorkload
 from labkit.loadgen.workloads.append_rows import InsertWorkload
-from labkit.loadgen.workloads.base import Workload
 from labkit.metrics.query_probe import QueryProbe
 from labkit.results import layout, run_labels
 from labkit.results.schema.events import InsertWorkloadTarget, UserOperation
@@ -113,79 +112,110 @@ def load_test(
     load_s = targets * p.estimate_load_per_arm_s(in_turns=p.interleaves_arms and targets > 1)
     target_names = on if isinstance(on, str) and not request.api_workload else p.on
     bar = Progress(f"{p.workload_names[0]} on {target_names}", load_s, "s")
-    with _open_run_and_load(request, bar, live=request.live) as load, bar:  # `bar` shows the progress
+    prolongs_warmup = "warmup_s" not in p.model_fields_set  # A given `warmup_s` is fixed, even if it is the default.
+    with _open_run_and_load(request, bar, live=request.live, prolongs_warmup=prolongs_warmup) as load, bar:
         _measure_load(load, p, cluster)
     return load.run  # Leaving the with-block has stored the last samples, and marked the run complete.
 
 
 @contextlib.contextmanager
-def _open_run_and_load(request: ValidatedLoadTest, bar: Progress, *, live: bool) -> Iterator[PreparedLoad]:
-    """Create the run, and start the load generators and the metrics sampler.
-
-    Until the with-block ends, operations on the cluster, such as a kill, are recorded as events of the run.
-    """
+def _open_run_and_load(
+    request: ValidatedLoadTest, bar: Progress, *, live: bool, prolongs_warmup: bool
+) -> Iterator[PreparedLoad]:
+    """Create the run, and start the load generators and the metrics sampler. The steps end in the reverse order."""
     cluster, p = request.cluster, request.options
-    with contextlib.ExitStack() as stack, contextlib.ExitStack() as before_load:
-        before_load.enter_context(slow_logins.wait_for_slow_logins(cluster, skipped=request.unresponsive_nodes))
-        # On labkit's own servers, a load may be meant to demonstrate hanging commits.
-        is_insert = p.workload == names.INSERT and not request.api_workload
-        if is_insert and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
-            stall_diagnosis.check_enough_sync_replicas(cluster.primary())
-        stack.enter_context(interrupts.raise_on_sigterm())
-        generators = stack.enter_context(generator_pool.borrow_generators(p.processes, request.executor))
-        # The run is stored in runs/load-test/ID/ of the data folder. This creates that directory and its run.json;
-        # leaving the with-block marks the run complete, or failed.
-        with connection_reuse.reuse_connections(), run_labels.label_new_runs(request.label, request.note):
-            run = stack.enter_context(run_on_existing_cluster(p, cluster))
-        stack.callback(_save_logs_after_operation_or_error, run, request, read_log_position(cluster))
-        if is_insert or (request.api_workload and request.api_workload.writes):
-            warn_about_waiting_commits(run, request)
-        if request.api_workload and request.api_workload.logs_keys:
-            with explain_failed_writes(cluster):
-                prepare_key_logging(run, cluster, request.api_workload)
-        own_workload: Workload | None = request.api_workload
-        serving = request.serving
-        if own_workload is None:
-            own_workload, serving = user_scripts.prepare_workload(p, run, cluster, serving)
-        data = DatasetSpec(**request.seeded.spec.as_json()) if request.seeded else DatasetSpec(p.users)
-        loads: Mapping[str, Workload] = {
-            p.workload_names[0]: own_workload or _prepare_built_in_workload(request, run, data)
-        }
-        if request.seeded:
-            stack.enter_context(user_scripts.lock_users_table(p, cluster, data))
-
-        def record_cluster_operation(operation: OperationFields, started_ns: int) -> None:
-            run.record_event(UserOperation.from_fields(operation, started_ns - run.epoch_ns))
-
-        probes = [QueryProbe(query, cluster, run) for query in request.sampled_queries]
-        api = request.api_workload.origin if request.api_workload else None
-        extra = ExtraMetricSources(probes=probes, mask_log=request.mask_secrets, api=api)
-        with connection_reuse.reuse_connections():  # from here on, the sampler writes the run's table `samples`
-            load = stack.enter_context(
-                start_measurement(p, run, cluster, generators, bar, serving, loads, extra, live=live)
+    with contextlib.ExitStack() as stack:
+        # Wait for slow logins only here: a failover in the caller's with-block needs the short timeouts.
+        with slow_logins.wait_for_slow_logins(cluster, skipped=request.unresponsive_nodes):
+            _refuse_hanging_inserts(request)
+            stack.enter_context(interrupts.raise_on_sigterm())
+            generators = stack.enter_context(generator_pool.borrow_generators(p.processes, request.executor))
+            run = stack.enter_context(_open_run(request))
+            plan = _prepare_workload(request, run)
+            stack.enter_context(reserve_users_table(p, cluster, plan))
+            sources = _list_metric_sources(request, run)
+            measurement = start_measurement(
+                p, run, cluster, generators, bar, plan, sources, prolongs_warmup=prolongs_warmup, live=live
             )
-        stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record_cluster_operation))
-        before_load.close()  # A failover in the caller's with-block needs the short timeouts.
-        # A given `warmup_s` is fixed, even if it equals the default.
-        yield dataclasses.replace(load, prolongs_warmup="warmup_s" not in p.model_fields_set)
+            with connection_reuse.reuse_connections():  # from here on, the sampler writes the run's table `samples`
+                load = stack.enter_context(measurement)
+            stack.enter_context(_record_operations(cluster, run))
+        yield load
 
 
-def _prepare_built_in_workload(request: ValidatedLoadTest, run: Run, data: DatasetSpec) -> Workload:
-    """Prepare and return a built-in workload: a read workload on the users table, or insert."""
+def _is_insert(request: ValidatedLoadTest) -> bool:
+    return request.options.workload == names.INSERT and not request.api_workload
+
+
+def _refuse_hanging_inserts(request: ValidatedLoadTest) -> None:
+    """Raise Declined if commits would hang on attached servers. On labkit's own, a load may be meant to show that."""
+    if _is_insert(request) and not PROVIDER_DECLARATIONS[request.options.provider].owns_servers:
+        stall_diagnosis.check_enough_sync_replicas(request.cluster.primary())
+
+
+@contextlib.contextmanager
+def _open_run(request: ValidatedLoadTest) -> Iterator[Run]:
+    """Create runs/load-test/ID/ in the data folder. Afterwards, save any logs, and mark the run complete or failed."""
+    with contextlib.ExitStack() as stack:
+        with connection_reuse.reuse_connections(), run_labels.label_new_runs(request.label, request.note):
+            run = stack.enter_context(run_on_existing_cluster(request.options, request.cluster))
+        stack.callback(_save_logs_after_operation_or_error, run, request, read_log_position(request.cluster))
+        yield run
+
+
+def _prepare_workload(request: ValidatedLoadTest, run: Run) -> LoadPlan:
+    """Prepare the servers and the run for HTTP requests, insert, scripts or a built-in read workload."""
+    if request.api_workload:
+        return _prepare_http_requests(request, run, request.api_workload)
+    if _is_insert(request):
+        return _prepare_inserts(request, run)
     p = request.options
-    if p.workload != names.INSERT:
-        assert request.seeded is not None
+    data = DatasetSpec(**request.seeded.spec.as_json()) if request.seeded else DatasetSpec(p.users)
+    plan = plan_load(p, run, request.cluster, request.serving, data)
+    if request.seeded:
         run.update(dataset=request.seeded)
         if request.executor is None:
             precompute_user_keys(data, "ids" if p.workload == names.GET_USER else "names")
-        return create_workload(p.workload, data, hit_ratio=p.hit_ratio)
+    return plan
+
+
+def _prepare_http_requests(request: ValidatedLoadTest, run: Run, workload: ApiWorkload) -> LoadPlan:
+    if workload.writes:
+        warn_about_waiting_commits(run, request)
+    if workload.logs_keys:
+        with explain_failed_writes(request.cluster):
+            prepare_key_logging(run, request.cluster, workload)
+    return LoadPlan(request.serving, {request.options.workload_names[0]: workload})
+
+
+def _prepare_inserts(request: ValidatedLoadTest, run: Run) -> LoadPlan:
+    """Create the table of the workload insert, and record it for `labkit.audit`."""
+    p = request.options
+    warn_about_waiting_commits(run, request)
+    _, serving = user_scripts.prepare_workload(p, run, request.cluster, request.serving)  # limits on attached servers
     inserts = InsertWorkload(p.rows_per_tx, p.payload_bytes, load=run.path.name)
     (primary, *_), *_ = (target.nodes for target in request.serving.values())
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         print_notice(f"writing on {primary.name} to the table {inserts.table}, which is not dropped afterwards")
     system_identifier = write_load.ensure_insert_table(primary, inserts)
     run.record_event(InsertWorkloadTarget(table=inserts.table, load=inserts.load, system_identifier=system_identifier))
-    return inserts
+    return LoadPlan(serving, {p.workload_names[0]: inserts})
+
+
+def _list_metric_sources(request: ValidatedLoadTest, run: Run) -> ExtraMetricSources:
+    """Return what to sample besides the nodes and the host: the user's queries, and the backend of HTTP requests."""
+    probes = [QueryProbe(query, request.cluster, run) for query in request.sampled_queries]
+    api = request.api_workload.origin if request.api_workload else None
+    return ExtraMetricSources(probes=probes, mask_log=request.mask_secrets, api=api)
+
+
+def _record_operations(cluster: Cluster, run: Run) -> contextlib.AbstractContextManager[object]:
+    """Record the operations on the cluster during the with-block, such as a kill, as events of the run."""
+
+    def record(operation: OperationFields, started_ns: int) -> None:
+        run.record_event(UserOperation.from_fields(operation, started_ns - run.epoch_ns))
+
+    return operation_events.listen_for_operations(cluster.nodes, record)
 
 
 def _measure_load(load: PreparedLoad, p: LoadTestOptions, cluster: Cluster | None = None) -> Run:
@@ -302,7 +332,7 @@ class BackgroundLoad(BackgroundRun):
         hidden_bar = Progress("", 0, "s")
         live = self._request.live and is_in_jupyter()  # a progress line would garble the caller's output
         with (
-            _open_run_and_load(self._request, hidden_bar, live=live) as load,
+            _open_run_and_load(self._request, hidden_bar, live=live, prolongs_warmup=False) as load,
             tempfile.TemporaryDirectory(prefix=".waits-", dir=load.run.path) as folder,
             _run_load_in_thread(dataclasses.replace(load, waits_folder=Path(folder)), self._request.options) as job,
         ):
@@ -315,7 +345,7 @@ def _run_load_in_thread(load: PreparedLoad, p: LoadTestOptions) -> Iterator[Back
     """Direct the load from a background thread. Yield once its warm-up has ended, and stop the load on exit."""
     measured_from_ns = Future[int]()
     stop_file = layout.make_stop_file_path(load.run.path)
-    load = dataclasses.replace(load, stop_file=stop_file, on_start=measured_from_ns.set_result, prolongs_warmup=False)
+    load = dataclasses.replace(load, stop_file=stop_file, on_start=measured_from_ns.set_result)
     job = BackgroundJob(None, functools.partial(_measure_load, p=p), load, drain_timeout_s=None)
     with contextlib.ExitStack() as stack:
         stack.push(interrupts.defer_sigterm()(job.__exit__))  # SIGTERM must not interrupt the storing of the results

@@ -11,6 +11,7 @@ from labkit._internal import interrupts, names
 from labkit._internal.progress import Progress, log, print_notice, show_step_in_notebook
 from labkit.clusters import config_snapshot, slow_logins
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.capacity_checks import resolve_nodes_per_arm
@@ -36,6 +37,15 @@ from labkit.results.store import Run
 CATCHUP_TIMEOUT_S = 60.0
 _SEED_ROWS_PER_S = 60_000
 _TURN_RAMP_UP_NS = 20_000_000  # after this time, all connections of a turn are busy
+
+
+@dataclasses.dataclass(frozen=True)
+class LoadPlan:
+    """Each arm's nodes (`serving`), the workloads by name, and labkit's users table if they read it."""
+
+    serving: Mapping[Arm, ServingNodes]
+    workloads: Mapping[str, Workload]
+    users_table: dataset.DatasetSpec | None = None
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -117,27 +127,59 @@ def prepare_read_load(
     """
     data = dataset.DatasetSpec(p.users, p.locale, p.seed)
     with slow_logins.wait_for_slow_logins(cluster):
-        scripts, serving = user_scripts.prepare_workload(p, run, cluster, resolve_nodes_per_arm(p, cluster))
-    hit_ratio = getattr(p, "hit_ratio", 0.0)
-    loads = {name: scripts or create_workload(name, data, hit_ratio=hit_ratio) for name in p.workload_names}
-    if scripts is None and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+        plan = plan_load(p, run, cluster, resolve_nodes_per_arm(p, cluster), data)
+    if plan.users_table and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         primary = cluster.primary().name
         print_notice(f"needs a users table of {p.users:,} rows on {primary}: it is created if missing, and kept")
     with (
-        contextlib.nullcontext() if scripts else user_scripts.lock_users_table(p, cluster, data),
+        reserve_users_table(p, cluster, plan),
         create_generators() if create_generators else GeneratorPool(p.generator_count, executor) as generators,
     ):
-        if scripts is None:
-            with show_step_in_notebook(
-                f"filling a table with {p.users:,} rows", about_s=2 + p.users / _SEED_ROWS_PER_S
-            ):
-                nodes = {node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes}
-                with slow_logins.wait_for_slow_logins(cluster):
-                    run.update(dataset=dataset.seed(cluster, data, required=nodes))
-                    dataset.warm_caches(nodes.values(), is_own=PROVIDER_DECLARATIONS[p.provider].owns_servers)
+        _fill_users_table(p, run, cluster, plan)
         bar = Progress(activity, seconds, "s")
-        with start_measurement(p, run, cluster, generators, bar, serving, loads, extra_sources) as reads, bar:
+        # A notebook passes every parameter, so a `warmup_s` that equals the default counts as not given.
+        is_default = p.warmup_s == type(p).model_fields["warmup_s"].default
+        with (
+            start_measurement(
+                p, run, cluster, generators, bar, plan, extra_sources, prolongs_warmup=is_default
+            ) as reads,
+            bar,
+        ):
             yield reads
+
+
+def plan_load(
+    p: ReadLoadParameters, run: Run, cluster: Cluster, serving: Mapping[Arm, ServingNodes], data: dataset.DatasetSpec
+) -> LoadPlan:
+    """Validate the user's scripts on the servers, or else create the built-in workloads for the users table `data`."""
+    scripts, serving = user_scripts.prepare_workload(p, run, cluster, serving)
+    if scripts is not None:
+        return LoadPlan(serving, dict.fromkeys(p.workload_names, scripts))
+    hit_ratio = getattr(p, "hit_ratio", 0.0)
+    workloads = {name: create_workload(name, data, hit_ratio=hit_ratio) for name in p.workload_names}
+    return LoadPlan(serving, workloads, users_table=data)
+
+
+def reserve_users_table(
+    p: ReadLoadParameters, cluster: Cluster, plan: LoadPlan
+) -> contextlib.AbstractContextManager[None]:
+    """Keep other labkit jobs from replacing the users table during the with-block, if the load reads it."""
+    if plan.users_table is None:
+        return contextlib.nullcontext()
+    return user_scripts.lock_users_table(p, cluster, plan.users_table)
+
+
+def _fill_users_table(p: ReadLoadParameters, run: Run, cluster: Cluster, plan: LoadPlan) -> None:
+    """Seed the users table and warm the serving nodes' caches, if the load reads that table."""
+    if plan.users_table is None:
+        return
+    nodes = _index_nodes(plan.serving)
+    with (
+        show_step_in_notebook(f"filling a table with {p.users:,} rows", about_s=2 + p.users / _SEED_ROWS_PER_S),
+        slow_logins.wait_for_slow_logins(cluster),
+    ):
+        run.update(dataset=dataset.seed(cluster, plan.users_table, required=nodes))
+        dataset.warm_caches(nodes.values(), is_own=PROVIDER_DECLARATIONS[p.provider].owns_servers)
 
 
 @contextlib.contextmanager
@@ -147,17 +189,20 @@ def start_measurement(
     cluster: Cluster,
     generators: GeneratorPool,
     bar: Progress,
-    serving: Mapping[Arm, ServingNodes],
-    loads: Mapping[str, Workload],
+    plan: LoadPlan,
     extra_sources: ExtraMetricSources | None = None,
     *,
+    prolongs_warmup: bool,
     live: bool = True,
 ) -> Iterator[PreparedLoad]:
-    """Record the servers' settings, yield the prepared load while sampling metrics, and mark the run "measured"."""
+    """Record the servers' settings, yield the prepared load while sampling metrics, and mark the run "measured".
+
+    With `prolongs_warmup`, a warm-up lasts until every virtual user has had a response.
+    """
     running = [cluster.node(server.name) for server in run.record.nodes if server.role]
-    writes = any(load.writes for load in loads.values())
+    writes = any(load.writes for load in plan.workloads.values())
     run.update(configured=config_snapshot.read_configurations(running), load_writes=writes)
-    _record_replay_pauses(run, cluster, serving)
+    _record_replay_pauses(run, cluster, plan.serving)
     pids = list(generators.pids)
     concurrent_loads = ConcurrentLoadTracker(run, cluster.nodes)
     with concurrent_loads, sample_all_metrics(run, cluster, p.sample_interval_s, pids, extra_sources) as sampler:
@@ -170,17 +215,17 @@ def start_measurement(
                 generators,
                 bar,
                 warmup_s=p.warmup_s,
-                prolongs_warmup=p.warmup_s == type(p).model_fields["warmup_s"].default,
+                prolongs_warmup=prolongs_warmup,
                 timeout_s=p.timeout_s,
                 seed=p.seed,
                 live=view,
-                serving=serving,
-                workloads=loads,
+                serving=plan.serving,
+                workloads=plan.workloads,
                 sampler=sampler,
                 sampled_pids=pids,
                 concurrent_loads=concurrent_loads,
             )
-    _record_replay_pauses(run, cluster, serving)
+    _record_replay_pauses(run, cluster, plan.serving)
     run.update(comparisons=list_comparisons(run.experiment, run.blocks))
     run.set_status("measured")
     # A program that only plots its load tests shows no summary, and so would never show this warning.
@@ -191,8 +236,12 @@ def start_measurement(
 
 def _record_replay_pauses(run: Run, cluster: Cluster, serving: Mapping[Arm, ServingNodes]) -> None:
     """Record and log each newly found replica that serves the load while its WAL replay is paused."""
-    nodes = {node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes}
-    unchecked = [node for name, node in nodes.items() if name not in run.record.replay_pauses]
+    unchecked = [node for name, node in _index_nodes(serving).items() if name not in run.record.replay_pauses]
     for name, cause in cluster.find_paused_replicas(unchecked).items():
         run.update(replay_pauses=run.record.replay_pauses | {name: cause.reason})
         log.warning("%s: reads may be stale. %s", run.id, cause)
+
+
+def _index_nodes(serving: Mapping[Arm, ServingNodes]) -> dict[str, Node]:
+    """Return the nodes of all arms by name."""
+    return {node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes}
