@@ -1,17 +1,32 @@
 """The table of metrics. `run.resources()`, `run.plot`, `labkit.over_time`, `beside` and the report all read it.
 
-To add a metric, make a probe in `labkit/metrics/` return its readings, and add an entry to `METRICS`. A cumulative
-counter also needs an entry in `COUNTER_RATES`.
+CONTRIBUTING.md lists the steps for a new metric.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import Any, Literal
 
 from labkit._internal.number_formatting import MIB
 
-_DIVISORS = {"MiB": MIB, "MiB/s": MIB, "KiB of WAL": 1024, "% of requests": 0.01}
+_DIVISORS: dict[str, float] = {
+    "": 1,  # a count
+    "tasks": 1,
+    "requests/s": 1,
+    "per minute": 1,
+    "s": 1,
+    "ms": 1,
+    "%": 1,
+    "% of one core": 1,
+    "% of all cores": 1,
+    "% of their limit": 1,
+    "% of requests": 0.01,
+    "KiB of WAL": 1024,
+    "MiB": MIB,
+    "MiB/s": MIB,
+}
+"""Each unit, and the number by which the values of a frame are divided to get it."""
 _OWN, _DOCKER = ("embedded", "docker"), ("docker",)  # the providers of labkit's own servers, and of containers
 CONTAINER_PROVIDERS = ("docker", "compose")
 """The providers whose nodes are measured with `docker stats`."""
@@ -24,9 +39,10 @@ _DISK_COLUMNS = frozenset({"read_bytes_per_s", "written_bytes_per_s"})
 class MetricDefinition:
     """The definition of one metric.
 
-    `name` labels the metric's tab in `over_time`. `columns` names columns of the `per_second` frame, or metrics of the
-    `resources` frame. By default, resource metrics are summed into one line per node. If `lines` holds a name for each
-    column, every column is drawn as its own line. An `optional` metric is omitted if the run has no data on it.
+    `key` is the metric's public name in `run.plot`, and `name` labels its tab in `over_time`. `columns` names columns
+    of the `per_second` frame, or metrics of the `resources` frame. By default, resource metrics are summed into one
+    line per node. If `lines` holds a name for each column, every column is drawn as its own line. An `optional` metric
+    is omitted if the run has no data on it.
     """
 
     name: str
@@ -45,18 +61,19 @@ class MetricDefinition:
     why_absent: str = "the run has no values"  # the reason to show if there is no data and the run records none
     # PostgreSQL-specific text to append to `hint`. Omitted for imported runs, which may have tested another system.
     postgres_hint: str = ""
+    _: KW_ONLY
+    key: str
 
-    @property
-    def key(self) -> str:
-        """The metric's name in `run.plot`, such as `host_cpu` for "host CPU"."""
-        return self.name.lower().replace(" in time", " time").replace(" ", "_")
+    def __post_init__(self) -> None:
+        if self.unit not in _DIVISORS:
+            raise ValueError(f"the unit {self.unit!r} of the metric {self.key} needs a divisor in _DIVISORS")
 
     @property
     def divisor(self) -> float:
         """The number by which the values of `columns` are divided to get `unit`."""
         if (self.columns, self.unit) == (("failures_per_minute",), "requests/s"):
             return 60.0
-        return _DIVISORS.get(self.unit, 1.0)
+        return float(_DIVISORS[self.unit])
 
     @property
     def min_axis_top(self) -> float:
@@ -90,25 +107,27 @@ COUNTER_RATES = {
 """A sampled counter -> the name and scale factor of the rate that the `resources` frame derives from it."""
 
 
-def _latency(name: str, title: str, prefix: str, hint: str, label: str = "") -> MetricDefinition:
+def _latency(key: str, name: str, title: str, prefix: str, hint: str, label: str = "") -> MetricDefinition:
     lines = ("p50", "p90", "p99")
     columns = tuple(f"{prefix}{line}_ms" for line in lines)
     reason = "no request succeeded"
-    return MetricDefinition(name, title, "ms", columns, hint, "per_second", lines=lines, label=label, why_absent=reason)
+    return MetricDefinition(
+        name, title, "ms", columns, hint, "per_second", lines=lines, label=label, why_absent=reason, key=key
+    )
 
 
-def _server(name: str, title: str, unit: str, column: str, hint: str, **fields: Any) -> MetricDefinition:
+def _server(key: str, name: str, title: str, unit: str, column: str, hint: str, **fields: Any) -> MetricDefinition:
     """Define a metric with one line per server. Its column in `run.resources()` has the name of its samples."""
-    return MetricDefinition(name, title, unit, (column,), hint, **{"wide": column} | fields)
+    return MetricDefinition(name, title, unit, (column,), hint, key=key, **{"wide": column} | fields)
 
 
-def _optional(name: str, title: str, unit: str, column: str, hint: str, **fields: Any) -> MetricDefinition:
+def _optional(key: str, name: str, title: str, unit: str, column: str, hint: str, **fields: Any) -> MetricDefinition:
     """Define a metric of the servers that exists only with a CPU limit or with the HTTP service."""
-    return MetricDefinition(name, title, unit, (column,), hint, optional=True, **fields)
+    return MetricDefinition(name, title, unit, (column,), hint, optional=True, key=key, **fields)
 
 
-def _host(name: str, title: str, unit: str, column: str, hint: str, wide: str = "") -> MetricDefinition:
-    return MetricDefinition(name, title, unit, (column,), hint, nodes="host", wide=wide)
+def _host(key: str, name: str, title: str, unit: str, column: str, hint: str, wide: str = "") -> MetricDefinition:
+    return MetricDefinition(name, title, unit, (column,), hint, nodes="host", wide=wide, key=key)
 
 
 _STEP_HINT = "Look for sudden jumps between rounds."
@@ -138,15 +157,30 @@ _LAG: dict[str, Any] = {"label": "replay lag", "why_absent": "no replica was str
 
 METRICS = (
     MetricDefinition(
-        "throughput", "Throughput", "requests/s", ("requests_per_s",), _STEP_HINT, "per_second", postgres_hint=_DIP_HINT
+        "throughput",
+        "Throughput",
+        "requests/s",
+        ("requests_per_s",),
+        _STEP_HINT,
+        "per_second",
+        postgres_hint=_DIP_HINT,
+        key="throughput",
     ),
     MetricDefinition(
-        "errors", "Errors", "requests/s", ("failures_per_minute",), "Requests without a correct response.", "per_second"
+        "errors",
+        "Errors",
+        "requests/s",
+        ("failures_per_minute",),
+        "Requests without a correct response.",
+        "per_second",
+        key="errors",
     ),
-    _latency("latency", "Latency", "", "The further p99 is above p50, the more the latency varies."),
-    MetricDefinition("distribution", "Distribution of latency", "% of requests", ("share",), _ECDF_HINT, "ecdf"),
-    _latency("acquire time", "Waiting for a connection", "wait_", _ACQUIRE_HINT, label="wait"),
-    _latency("service time", "Latency without the wait for a connection", "service_", _SERVICE_HINT),
+    _latency("latency", "latency", "Latency", "", "The further p99 is above p50, the more the latency varies."),
+    MetricDefinition(
+        "distribution", "Distribution of latency", "% of requests", ("share",), _ECDF_HINT, "ecdf", key="distribution"
+    ),
+    _latency("acquire_time", "acquire time", "Waiting for a connection", "wait_", _ACQUIRE_HINT, label="wait"),
+    _latency("service_time", "service time", "Latency without the wait for a connection", "service_", _SERVICE_HINT),
     MetricDefinition(
         "connections",
         "Open connections",
@@ -155,24 +189,67 @@ METRICS = (
         _QUEUE_HINT,
         label="open connections",
         wide="connections",
-    ),
-    _server("active", "Connections running a query", "", "connections_active", _IDLE_HINT, wide="active_connections"),
-    _optional("pool in use", "Connections in use in the service's pools", "", "pool_in_use", _POOL_HINT),
-    _optional("pool size", "Open connections of the service's pools", "", "pool_size", "One pool per node."),
-    _optional(
-        "pool acquire time", "Waiting for a connection of the service's pools", "ms", "acquire_ms", _POOL_WAIT_HINT
+        key="connections",
     ),
     _server(
-        "CPU", "CPU of servers, load generator and labkit", "% of one core", "cpu_percent", _CPU_HINT, providers=_OWN
+        "active",
+        "active",
+        "Connections running a query",
+        "",
+        "connections_active",
+        _IDLE_HINT,
+        wide="active_connections",
+    ),
+    _optional("pool_in_use", "pool in use", "Connections in use in the service's pools", "", "pool_in_use", _POOL_HINT),
+    _optional(
+        "pool_size", "pool size", "Open connections of the service's pools", "", "pool_size", "One pool per node."
     ),
     _optional(
-        "CPU of limit", "CPU of the servers", "% of their limit", "cpu_percent_of_limit", _LIMIT_HINT, providers=_OWN
+        "pool_acquire_time",
+        "pool acquire time",
+        "Waiting for a connection of the service's pools",
+        "ms",
+        "acquire_ms",
+        _POOL_WAIT_HINT,
     ),
-    _optional("throttled", "Time throttled by a CPU limit", "%", "throttled_percent", _THROTTLE_HINT, providers=_OWN),
+    _server(
+        "cpu",
+        "CPU",
+        "CPU of servers, load generator and labkit",
+        "% of one core",
+        "cpu_percent",
+        _CPU_HINT,
+        providers=_OWN,
+    ),
+    _optional(
+        "cpu_of_limit",
+        "CPU of limit",
+        "CPU of the servers",
+        "% of their limit",
+        "cpu_percent_of_limit",
+        _LIMIT_HINT,
+        providers=_OWN,
+    ),
+    _optional(
+        "throttled",
+        "throttled",
+        "Time throttled by a CPU limit",
+        "%",
+        "throttled_percent",
+        _THROTTLE_HINT,
+        providers=_OWN,
+    ),
     _host(
-        "host CPU", "CPU of the host", "% of all cores", "cpu_percent", "At 100 % no CPU is left.", "host_cpu_percent"
+        "host_cpu",
+        "host CPU",
+        "CPU of the host",
+        "% of all cores",
+        "cpu_percent",
+        "At 100 % no CPU is left.",
+        "host_cpu_percent",
     ),
     _server(
+        "node_load",
         "node load",
         "Load of each node",
         "tasks",
@@ -190,22 +267,49 @@ METRICS = (
         nodes="host",
         lines=("1 min", "5 min", "15 min", "runnable now"),
         label="host load",
+        key="load_average",
     ),
-    _server("memory", "Memory", "MiB", "memory_bytes", _MEMORY_HINT, providers=_OWN),
-    _host("host memory", "Memory in use on the host", "MiB", "memory_used_bytes", _GROWTH_HINT),
-    _server("cached", "Cached memory of the servers", "MiB", "cached_bytes", _CACHE_HINT, providers=_DOCKER),
-    _host("host cached", "Cached memory of the host", "MiB", "cached_bytes", _CACHE_HINT),
-    _server("data read", "Data read from storage", "MiB/s", "read_bytes_per_s", _READ_HINT, providers=_OWN),
-    _server("data written", "Data written to storage", "MiB/s", "written_bytes_per_s", _WRITE_HINT, providers=_OWN),
+    _server("memory", "memory", "Memory", "MiB", "memory_bytes", _MEMORY_HINT, providers=_OWN),
+    _host("host_memory", "host memory", "Memory in use on the host", "MiB", "memory_used_bytes", _GROWTH_HINT),
+    _server("cached", "cached", "Cached memory of the servers", "MiB", "cached_bytes", _CACHE_HINT, providers=_DOCKER),
+    _host("host_cached", "host cached", "Cached memory of the host", "MiB", "cached_bytes", _CACHE_HINT),
     _server(
-        "received", "Network received by the servers", "MiB/s", "received_bytes_per_s", _TRAFFIC_HINT, providers=_DOCKER
+        "data_read", "data read", "Data read from storage", "MiB/s", "read_bytes_per_s", _READ_HINT, providers=_OWN
     ),
-    _server("sent", "Network sent by the servers", "MiB/s", "sent_bytes_per_s", _TRAFFIC_HINT, providers=_DOCKER),
-    _host("host received", "Network received by the host", "MiB/s", "received_bytes_per_s", _LOOPBACK_HINT),
-    _host("host sent", "Network sent by the host", "MiB/s", "sent_bytes_per_s", _LOOPBACK_HINT),
-    _server("lag", "Replication lag", "KiB of WAL", "lag_bytes", _LAG_HINT, **_LAG),
-    _server("lag in time", "Replication lag in time", "s", "lag_s", _LAG_HINT, **_LAG),
     _server(
+        "data_written",
+        "data written",
+        "Data written to storage",
+        "MiB/s",
+        "written_bytes_per_s",
+        _WRITE_HINT,
+        providers=_OWN,
+    ),
+    _server(
+        "received",
+        "received",
+        "Network received by the servers",
+        "MiB/s",
+        "received_bytes_per_s",
+        _TRAFFIC_HINT,
+        providers=_DOCKER,
+    ),
+    _server(
+        "sent", "sent", "Network sent by the servers", "MiB/s", "sent_bytes_per_s", _TRAFFIC_HINT, providers=_DOCKER
+    ),
+    _host(
+        "host_received",
+        "host received",
+        "Network received by the host",
+        "MiB/s",
+        "received_bytes_per_s",
+        _LOOPBACK_HINT,
+    ),
+    _host("host_sent", "host sent", "Network sent by the host", "MiB/s", "sent_bytes_per_s", _LOOPBACK_HINT),
+    _server("lag", "lag", "Replication lag", "KiB of WAL", "lag_bytes", _LAG_HINT, **_LAG),
+    _server("lag_time", "lag in time", "Replication lag in time", "s", "lag_s", _LAG_HINT, **_LAG),
+    _server(
+        "wal_size",
         "WAL size",
         "Size of pg_wal",
         "MiB",
@@ -217,10 +321,10 @@ METRICS = (
 METRICS_BY_KEY = {metric.key: metric for metric in METRICS}
 
 
-def _add_up(name: str, label: str, first_key: str, second_key: str) -> MetricDefinition:
+def _add_up(key: str, label: str, first_key: str, second_key: str) -> MetricDefinition:
     first, second = METRICS_BY_KEY[first_key], METRICS_BY_KEY[second_key]
     columns = first.columns + second.columns
-    return replace(first, name=name, title=label.capitalize(), label=label, columns=columns, wide="")
+    return replace(first, key=key, name=key, title=label.capitalize(), label=label, columns=columns, wide="")
 
 
 _LOAD_LINES = ("1 min average", "runnable now")
@@ -229,7 +333,14 @@ PLOT_METRICS = {metric.key: metric for metric in METRICS if metric.frame != "ecd
     "disk": _add_up("disk", "disk read + write", "data_read", "data_written"),
     "network": _add_up("network", "network in + out", "received", "sent"),
     "waits": MetricDefinition(
-        "waits", "Active sessions by wait event, stacked", "", ("sessions",), "", "waits", label="active sessions"
+        "waits",
+        "Active sessions by wait event, stacked",
+        "",
+        ("sessions",),
+        "",
+        "waits",
+        label="active sessions",
+        key="waits",
     ),
 }
 """The metrics of `run.plot`: all that have a time axis, two sums, and the wait events."""

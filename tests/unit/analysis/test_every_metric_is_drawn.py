@@ -1,5 +1,7 @@
 """Every declared metric that has samples is drawn by every renderer, for each kind of run."""
 
+import dataclasses
+
 import numpy as np
 import pytest
 from fixtures.synthetic_runs import sample_of
@@ -108,3 +110,8 @@ def test_compose_recording_with_samples_of_every_metric(tmp_path):
     )
     run.set_status("complete")
     assert check_renderers(run, idle=["adminer"]) == declared.keys()
+
+
+def test_metric_with_an_undeclared_unit_is_refused():
+    with pytest.raises(ValueError, match="KiB"):
+        dataclasses.replace(METRICS_BY_KEY["memory"], unit="KiB")
