@@ -124,3 +124,13 @@ def pool_size_arm_name(connections: int) -> str:
 def replica_count_arm_name(count: int) -> str:
     """Return the name of the arm that reads from the first `count` replicas."""
     return f"{REPLICAS}-{count}"
+
+
+def format_budget_suffix(cpus: float | None) -> str:
+    """Return what a run appends to a workload's name if it compares CPU budgets. Stored runs contain this text."""
+    return ", CPU shared" if cpus is None else f", {cpus:g} CPU each"
+
+
+def remove_budget_suffix(workload: str, cpus: float | None) -> str:
+    """Return the plain name of a stored workload that ran with this CPU quota per node."""
+    return workload.removesuffix(format_budget_suffix(cpus))

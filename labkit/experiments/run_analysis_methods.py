@@ -66,11 +66,14 @@ def explain_failure(run: Run) -> str | None:
     """Return the reason why a run did not pass, or None if it passed."""
     if run.record.problem:
         return run.record.problem
+    return "; ".join([*describe_lost_rows(run), *_list_validity_problems(run)]) or None
+
+
+def _list_validity_problems(run: Run) -> Sequence[str]:
     try:
-        problems = build_answer(run).problems
+        return build_answer(run).problems
     except LabkitError as error:
-        problems = (error.reason,)
-    return "; ".join([*describe_lost_rows(run), *problems]) or None
+        return [error.reason]
 
 
 def describe_lost_rows(run: Run) -> list[str]:
@@ -140,9 +143,13 @@ def tabulate_main_results(run: Run) -> pd.DataFrame:
 
 def _build_passed_column(run: Run, rows: pd.DataFrame) -> pd.Series[bool] | bool:
     """Return the `passed` column. If lost rows are the run's only problem, the arms that lost no rows pass."""
-    if "losing" in rows and rows["losing"].any() and explain_failure(run) == "".join(describe_lost_rows(run)):
+    if "losing" in rows and rows["losing"].any() and _failed_only_by_losing_rows(run):
         return rows["losing"] == 0
     return explain_failure(run) is None
+
+
+def _failed_only_by_losing_rows(run: Run) -> bool:
+    return bool(describe_lost_rows(run)) and not run.record.problem and not _list_validity_problems(run)
 
 
 def _build_experiment_headline(run: Run) -> pd.DataFrame:

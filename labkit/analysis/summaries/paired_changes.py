@@ -10,6 +10,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
+from labkit._internal.names import remove_budget_suffix
 from labkit._internal.number_formatting import (
     Rounding,
     finite_or_none,
@@ -38,6 +39,17 @@ METRIC_LABELS_AND_DIRECTIONS: dict[str, tuple[str, BetterDirection]] = {
     "p50_ms": ("p50, ms", "less"),
     "p99_ms": ("p99, ms", "less"),
 }
+
+
+class ChangeRow(KeyFigure):
+    """A summary row that also has a name for sentences. A run's `Answer` keeps only the fields of KeyFigure."""
+
+    subject: str  # such as "search-users" for the label "search-users, no hits"
+
+
+def get_subject(row: KeyFigure) -> str:
+    """Return the name by which a sentence refers to a row."""
+    return row.subject if isinstance(row, ChangeRow) else row.label
 
 
 def build_paired_row(
@@ -82,11 +94,17 @@ def get_interval_widening_factor(run: Run) -> float:
     return max((block.ci_widening_factor for block in list_result_blocks(run)), default=1.0)
 
 
-def build_change_row(label: str, measure: str, better: BetterDirection, change: compare.MetricChange) -> KeyFigure:
-    """Build a summary row from a result of `compare.compare_arm_pair`. Without an interval, the row has no change."""
+def build_change_row(
+    label: str, measure: str, better: BetterDirection, change: compare.MetricChange, subject: str = ""
+) -> KeyFigure:
+    """Build a summary row from a result of `compare.compare_arm_pair`. Without an interval, the row has no change.
+
+    `subject` replaces `label` in sentences.
+    """
     before, value, relative, low, high = map(finite_or_none, change[:5])
-    return KeyFigure(
+    return ChangeRow(
         label=label,
+        subject=subject or label,
         measure=measure,
         before=before,
         value=value,
@@ -105,11 +123,12 @@ def build_arm_comparison_rows(run: Run, arm: str, against: str, metric: str) -> 
 
     `metric` is a key of `METRIC_LABELS_AND_DIRECTIONS`.
     """
-    return [
-        build_change_row(search_hit_ratio.workload_label(run, workload), *METRIC_LABELS_AND_DIRECTIONS[metric], change)
-        for workload in dict.fromkeys(block.workload for block in list_result_blocks(run))
-        if (change := compare.compare_arm_pair(run, workload, arm, against).get(metric))
-    ]
+    rows = []
+    for workload, cpus in {block.workload: block.node_cpus for block in list_result_blocks(run)}.items():
+        if change := compare.compare_arm_pair(run, workload, arm, against).get(metric):
+            label, subject = search_hit_ratio.workload_label(run, workload), remove_budget_suffix(workload, cpus)
+            rows.append(build_change_row(label, *METRIC_LABELS_AND_DIRECTIONS[metric], change, subject))
+    return rows
 
 
 def build_throughput_and_latency_rows(run: Run, arm: str, against: str) -> dict[str, list[KeyFigure]]:
@@ -280,4 +299,4 @@ def _describe_change(rows: Sequence[KeyFigure], measure_name: str) -> str:
 
 
 def _format_workload_names(rows: Sequence[KeyFigure]) -> str:
-    return format_names_or_count([row.label.partition(",")[0] for row in rows], "load")
+    return format_names_or_count([get_subject(row) for row in rows], "load")

@@ -6,6 +6,7 @@ import math
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit._internal.number_formatting import format_number, format_percent, format_quantity
+from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.summaries import paired_changes
@@ -30,7 +31,7 @@ def _select_load_blocks(run: Run, budget: str, arm: str) -> list[LoadBlock]:
 def _read_throughput_change(run: Run, budget: str) -> KeyFigure:
     workload = _select_load_blocks(run, budget, REPLICAS)[0].workload
     rows = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
-    return next(row for row in rows if row.label.startswith(workload))
+    return next(row for row in rows if row.label == search_hit_ratio.workload_label(run, workload))
 
 
 def _describe_speedup(row: KeyFigure, if_gain: str, if_no_gain: str) -> MeasuredAnswer:

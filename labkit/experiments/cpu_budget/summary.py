@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from labkit._internal.names import PRIMARY_ONLY
+from labkit._internal.names import PRIMARY_ONLY, remove_budget_suffix
 from labkit._internal.number_formatting import (
     finite_or_none,
     format_abs_percent,
@@ -41,7 +41,7 @@ class _BudgetComparison:
 
     @property
     def workload(self) -> str:
-        return self.workload_with_budget.partition(",")[0]
+        return remove_budget_suffix(self.workload_with_budget, self.cpus)
 
     @property
     def budget(self) -> str:
@@ -162,9 +162,7 @@ def _describe_confidence_bound(case: _BudgetComparison) -> str:
 
 
 def _describe_result_briefly(case: _BudgetComparison, first: _BudgetComparison) -> str:
-    result = paired_changes.assess_gain([case.row]).short.partition(" (")[0]
-    if case.row.significant_direction != "nothing":
-        result = f"{_format_ratio(case.row)} ×"
+    result = case.row.verdict if case.row.significant_direction == "nothing" else f"{_format_ratio(case.row)} ×"
     return f"{result} with {case.budget}" + (
         "" if case.nodes == first.nodes else f" ({format_quantity(case.nodes, 'node')})"
     )

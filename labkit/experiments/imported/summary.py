@@ -136,13 +136,17 @@ def build_summary_chart(run: Run) -> Chart | None:
     return BarChart("Latency, ms", bars)
 
 
+def _count_variants(run: Run) -> int:
+    return len({block.arm for block in list_imported_blocks(run)})
+
+
 def _build_load_label(run: Run, workload: str, side: str, *, min_sides: int = 2) -> str:
     """Return a label such as "after, login" for a variant (`side`) and a workload.
 
     With fewer than `min_sides` variants, the label is only the workload. Otherwise it is the variant, followed by the
     workload unless that is DEFAULT_WORKLOAD.
     """
-    show_side = len({block.arm for block in list_imported_blocks(run)}) >= min_sides
+    show_side = _count_variants(run) >= min_sides
     return ", ".join(
         ([side] if show_side else []) + ([workload] if workload != DEFAULT_WORKLOAD or not show_side else [])
     )
@@ -155,7 +159,8 @@ def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure, int]]:
         for pair in iter_rows(compare.arms(run, [metric])):
             change = compare.compare_arm_pair(run, pair.workload, pair.arm, pair.against)[metric]
             label = _build_load_label(run, pair.workload, pair.arm, min_sides=3)
-            row = paired_changes.build_change_row(label, measure, better, change)
+            subject = pair.arm if _count_variants(run) >= 3 else pair.workload
+            row = paired_changes.build_change_row(label, measure, better, change, subject)
             # A CI from 0.1 to 10 times the baseline is too wide to be useful.
             is_useless = change.relative_low < -0.9 and change.relative_high > 9
             rounds = change.n if pair.arm in unpaired else len(row.rounds)

@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import get_args
 
-from labkit._internal.names import PRIMARY_ONLY, REPLICAS
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS, remove_budget_suffix
 from labkit._internal.number_formatting import format_quantity, format_relative_change, join_with_and
 from labkit.analysis.frames import compared_loads, search_hit_ratio
 from labkit.analysis.frames.measured_blocks import list_result_blocks
@@ -184,13 +184,13 @@ def _describe_each_limit(limits: Mapping[str, Saturation]) -> str:
 
 
 def _format_change(row: KeyFigure, *, is_named: bool) -> str:
-    name = f"for {row.label.partition(',')[0]}" if is_named else ""
+    name = f"for {paired_changes.get_subject(row)}" if is_named else ""
     return name if row.change is None else f"{name} ({format_relative_change(row.change)})".strip()
 
 
 def describe_cpu_quota_result(row: KeyFigure, *, is_named: bool) -> str:
     """Describe the replicas' throughput against the primary's under a CPU quota per node."""
-    start, name = "With a CPU quota per server,", f"{row.label.partition(',')[0]} " if is_named else ""
+    start, name = "With a CPU quota per server,", f"{paired_changes.get_subject(row)} " if is_named else ""
     if row.verdict == "higher":
         return f"{start} the replicas served {1 + (row.change or 0.0):.1f} times as many {name}reads."
     result = f"{paired_changes.choose_verb_for_change(row)} {_format_change(row, is_named=False)}".strip()
@@ -204,7 +204,8 @@ def _build_cpu_quota_row(run: Run) -> KeyFigure | None:
     if not result or not changes:
         return None
     label = search_hit_ratio.workload_label(run, result.workload)
-    row = paired_changes.build_change_row(label, "requests/s", "more", changes["requests_per_s"])
+    subject = remove_budget_suffix(result.workload, result.node_cpus)
+    row = paired_changes.build_change_row(label, "requests/s", "more", changes["requests_per_s"], subject)
     return row.with_changes(separate=False)  # no other result of the run was measured under the quota
 
 

@@ -7,7 +7,7 @@ import dataclasses
 import math
 from collections.abc import Callable, Iterator, Mapping
 
-from labkit._internal import interrupts
+from labkit._internal import interrupts, names
 from labkit.clusters import resource_limits
 from labkit.clusters.capabilities import CpuLimitable
 from labkit.clusters.cluster import Cluster
@@ -81,4 +81,4 @@ def explain_quota_unavailable(provider: ProviderName, nodes: int, cpus: float) -
 
 def format_workload_label(workload: str, cpus: float | None) -> str:
     """Return a workload's name with its CPU quota, for tables and charts: "get-user, 0.25 CPU each"."""
-    return f"{workload}, CPU shared" if cpus is None else f"{workload}, {cpus:g} CPU each"
+    return workload + names.format_budget_suffix(cpus)

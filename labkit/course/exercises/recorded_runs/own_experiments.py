@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import get_args
 
-from labkit._internal.names import BuiltInScript
+from labkit._internal.names import BuiltInScript, remove_budget_suffix
 from labkit.analysis import frames
 from labkit.analysis.statistics import compare
 from labkit.course.exercises.recorded_runs.grading import (
@@ -104,7 +104,8 @@ def _list_own_script_names(run: Run) -> list[str]:
     """Return the file names of the student's own scripts in the run's `workload` parameter."""
     # Exclude the built-in workloads. `run.record.dataset` describes labkit's users table, which only they use, so if it
     # is set, the measured workloads are built in.
-    measured = [block.workload.partition(",")[0] for block in run.blocks_of(LoadBlock) if run.record.dataset]
+    blocks = run.blocks_of(LoadBlock) if run.record.dataset else []
+    measured = [remove_budget_suffix(block.workload, block.node_cpus) for block in blocks]
     requested = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
     return [Path(name).name for name in requested if name and name not in (*get_args(BuiltInScript), *measured)]
 
