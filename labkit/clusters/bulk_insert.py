@@ -26,7 +26,7 @@ from psycopg.adapt import PyFormat, Transformer
 from psycopg.types.json import Json, Jsonb
 
 from labkit._internal.progress import log_notice
-from labkit.clusters.date_order import describe_ambiguous_dates, rewrite_dotted_dates
+from labkit.clusters.date_order import describe_ambiguous_dates, read_dates
 from labkit.clusters.sql import Connection
 from labkit.errors import BadInput, ClusterError
 
@@ -164,16 +164,17 @@ def _encode_date_columns(
     These columns are encoded before COPY starts, because the last row can decide the order of day and month.
     """
     ((server_order,),) = connection.execute("SELECT right(current_setting('DateStyle'), 3)")
-    dates, warnings = {}, []
+    dates, warnings = {}, list[str]()
     for name, column in rows.items():
         sql_type = types[str(name)]
         if not sql_type.holds_dates() or column.dtype.kind == "M" or column.empty:
             continue
         starts, adapters = range(0, len(rows), _CHUNK_ROWS), Transformer(connection)
         texts = pa.chunked_array([_encode_column_chunk(column, start, sql_type, adapters) for start in starts])
-        if is_scalar := sql_type.name in _DATE_TYPES:
-            texts = rewrite_dotted_dates(texts, server_order, functools.partial(_locate, rows, column=name))
-        if warning := describe_ambiguous_dates(texts, server_order, dotted_are_rewritten=is_scalar):
+        if sql_type.name in _DATE_TYPES:
+            texts, of_column = read_dates(texts, server_order, functools.partial(_locate, rows, column=name))
+            warnings += [f"column {name}: {warning}" for warning in of_column]
+        elif warning := describe_ambiguous_dates(texts, server_order, dotted_are_rewritten=False):
             warnings.append(f"column {name}: {warning}")
         dates[name] = texts
     return dates, warnings

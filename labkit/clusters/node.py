@@ -207,7 +207,9 @@ class Node(UserFacing):
 
         A header may differ in letter case or surrounding spaces, if it matches only one column. In a date or timestamp
         column, text such as 05.03.1990 is read day first, unless a value of that column in `rows` can only be month
-        first. PostgreSQL's DateStyle decides 05/03/1990, with a warning. A two-digit year means 1970 to 2069.
+        first. PostgreSQL's DateStyle decides 05/03/1990, but a column that it would refuse, as with 17/11/1985, is read
+        day first. A two-digit year means 1970 to 2069. There is a warning if a column fits both orders, or if a
+        two-digit year is in the future. To state the order, convert the column with `pd.to_datetime(..., format=...)`.
 
         Raises BadInput for an unknown column, dotted dates in both orders or a value that cannot be sent, and
         ClusterError if the server rejects a value. The message names the row and the column.
@@ -336,9 +338,12 @@ class Node(UserFacing):
         return isinstance(self.control, Killable) and self.control.is_paused()
 
     def limit_cpu(self, cpus: float | None) -> None:
-        """Limit the server to a number of CPUs, as `docker update --cpus` does; None lifts the limit.
+        """Limit the server to a number of CPUs; None lifts the limit.
 
             node.limit_cpu(0.25)
+
+        A container that was created without `cpus` gets a CPU quota. Docker then refuses `docker update --cpus` for it;
+        use `--cpu-quota` instead, in microseconds per period of 100 ms, where -1 means no limit.
 
         The limit of an embedded server needs Linux, and ends with this Python process. Raises BadInput unless `cpus` is
         a number of at least 0.01, and ClusterError for an attached server, or for more CPUs than its machine has.
@@ -467,7 +472,16 @@ class Node(UserFacing):
             return sql.read_role(connection)
 
     def lsn(self) -> WalPosition:
-        """Return the server's WAL position. Raises ClusterError if the server is unreachable."""
+        """Return the server's WAL position. Its LSNs are integers, so the difference of two is a number of bytes.
+
+            before = node.lsn()
+            node.sql("CREATE TABLE numbers AS SELECT generate_series(1, 1000)")
+            wal_bytes = node.lsn().written - before.written
+
+        A primary has the fields `written` and `flushed`, and a replica `received` and `replayed`; the other two are
+        None. `received` is also None if the replica has not streamed since its start. `role` is "primary" or "replica",
+        and `highest_lsn` is the highest of the four. Raises ClusterError if the server is unreachable.
+        """
         with self.own_session() as connection:
             return sql.read_wal_position(connection)
 

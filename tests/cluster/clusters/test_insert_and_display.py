@@ -311,7 +311,44 @@ def test_date_style_decides_other_dates_with_one_warning(node, date_order, caplo
 
 def test_dotted_date_with_a_short_year_is_year_first_only_under_ymd(node, date_order, caplog):
     stored = round_trip(node, [("date", pd.Series(["05.03.07"]))], "::text")
-    assert (stored, len(caplog.records)) == (([["2005-03-07"]], 1) if date_order == "YMD" else ([["2007-03-05"]], 0))
+    (warning,) = caplog.messages
+    assert stored == [["2005-03-07" if date_order == "YMD" else "2007-03-05"]]
+    assert ("year first" if date_order == "YMD" else "read day first") in warning
+
+
+@pytest.mark.usefixtures("date_order")
+def test_dotted_dates_that_fit_both_orders_warn_until_the_order_is_stated(node, caplog):
+    texts = pd.Series(["03.03.1990", "03.05.1990", "11.02.1985"])
+    assert round_trip(node, [("date", texts)], "::text") == [["1990-03-03", "1990-05-03", "1985-02-11"]]
+    stated = pd.to_datetime(texts, format="%m.%d.%Y")
+    assert round_trip(node, [("date", stated)], "::text") == [["1990-03-03", "1990-03-05", "1985-11-02"]]
+    (warning,) = caplog.messages
+    assert all(part in warning for part in ("c0", "03.05.1990", "pd.to_datetime"))
+
+
+@pytest.mark.usefixtures("date_order")
+def test_column_that_the_server_would_refuse_is_read_day_first(node, caplog):
+    days = list(pd.date_range("1992-01-01", "1992-12-31").date)
+    forms = ["{0:%d/%m/%Y}", "{0.day}-{0.month}-{0.year}", "{0:%d %m %Y}", "{0:%d. %m. %Y}", "{0:%d/%m/%y} 10:30"]
+    columns = [("date", pd.Series(map(form.format, days))) for form in [*forms, "{0:%d.%m.%y}"]]
+    assert round_trip(node, columns) == [days] * len(columns)
+    assert not caplog.records
+
+
+def test_slashed_dates_in_both_orders_are_refused(node):
+    with pytest.raises(ClusterError, match="row 1, column c0"):
+        round_trip(node, [("date", pd.Series(["05/13/1990", "17/11/1985"]))])
+
+
+@pytest.mark.parametrize("form", ["{0:%d.%m.%y}", "{0:%d/%m/%y} 10:30", "{0:%m/%d/%y}", "{0:%d-%b-%y}"])
+def test_two_digit_year_warns_only_if_it_is_in_the_future(node, form, caplog):
+    past = [dt.date(1970, 11, 17), dt.date(2005, 11, 17), dt.date.today() - dt.timedelta(days=1)]
+    assert round_trip(node, [("date", pd.Series(map(form.format, past)))]) == [past]
+    assert not caplog.records
+    future = dt.date(2065, 3, 5)
+    assert round_trip(node, [("date", pd.Series([None, *map(form.format, [*past, future])]))])[0][-1] == future
+    (warning,) = caplog.messages
+    assert all(part in warning for part in ("c0", form.format(future), "2065"))
 
 
 def test_dates_with_only_one_reading_cause_no_warning(node, caplog):
