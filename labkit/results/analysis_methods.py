@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
+    from labkit.results.store import Run
+
 RUN_MIME = "application/vnd.labkit.run+json"
 """The MIME type of the cell output in which a notebook records the id and path of its run."""
 
@@ -34,18 +36,23 @@ class AnalysisMixin:
     """The methods of `Run` whose results depend on the run's experiment."""
 
     @property
-    def answer(self: Any) -> Answer:
+    def _run(self) -> Run:
+        """This object with the type of the only subclass, so that mypy checks the calls below."""
+        return cast("Run", self)
+
+    @property
+    def answer(self) -> Answer:
         """The run's result, or why it is unknown. Raises RunUnreadable if a file that it needs is damaged."""
         from labkit.experiments.run_analysis_methods import build_answer
 
-        return build_answer(self)
+        return build_answer(self._run)
 
     @property
-    def warnings(self: Any) -> list[str]:
+    def warnings(self) -> list[str]:
         """All of the run's warnings as sentences, the most serious first. Reasons why it is not valid come first."""
         from labkit.experiments.run_analysis_methods import list_warnings
 
-        return list_warnings(self)
+        return list_warnings(self._run)
 
     @property
     def settings(self) -> dict[str, str]:
@@ -62,11 +69,11 @@ class AnalysisMixin:
         return self.problem is None
 
     @property
-    def problem(self: Any) -> str | None:
+    def problem(self) -> str | None:
         """The reason why the run did not pass; None if it passed."""
         from labkit.experiments.run_analysis_methods import explain_failure
 
-        return explain_failure(self)
+        return explain_failure(self._run)
 
     @property
     def trials(self) -> list[FailoverBlockBase]:
@@ -74,9 +81,9 @@ class AnalysisMixin:
 
         Raises RunUnreadable unless it is a run of failover, durability-matrix or managed-failover.
         """
-        return cast("list[FailoverBlockBase]", cast(Any, self).blocks_of(FailoverBlockBase))
+        return self._run.blocks_of(FailoverBlockBase)
 
-    def audits(self: Any) -> pd.DataFrame:
+    def audits(self) -> pd.DataFrame:
         """Return one row per `labkit.audit` of this run, oldest first. Raises RunUnreadable if a file is damaged.
 
         node: str.
@@ -89,9 +96,9 @@ class AnalysisMixin:
         primary or a streaming replica.
         text: str, the result with the node's role and any warnings.
         """
-        return stored_audits.tabulate_audits(self.path)
+        return stored_audits.tabulate_audits(self._run.path)
 
-    def report(self: Any, path: str | Path | None = None) -> Path:
+    def report(self, path: str | Path | None = None) -> Path:
         """Write the run's report as one HTML page, and return its path.
 
         Without a `path` the page is written into the run's directory. If that directory is read-only, or the run is a
@@ -100,9 +107,9 @@ class AnalysisMixin:
         """
         from labkit.experiments.run_analysis_methods import write_report
 
-        return write_report(self, path)
+        return write_report(self._run, path)
 
-    def requests(self: Any) -> pd.DataFrame:
+    def requests(self) -> pd.DataFrame:
         """Return one row per measured request. Exclude the warm-up, and rounds that were discarded and rerun.
 
         workload, arm, node: category.
@@ -122,9 +129,9 @@ class AnalysisMixin:
         """
         from labkit.experiments.run_analysis_methods import tabulate_requests
 
-        return tabulate_requests(self)
+        return tabulate_requests(self._run)
 
-    def per_second(self: Any) -> pd.DataFrame:
+    def per_second(self) -> pd.DataFrame:
         """Aggregate `requests()` into one row per workload, arm and second. A long read load uses longer intervals.
 
         workload, arm: str.
@@ -138,9 +145,9 @@ class AnalysisMixin:
         """
         from labkit.experiments.run_analysis_methods import tabulate_per_second
 
-        return tabulate_per_second(self)
+        return tabulate_per_second(self._run)
 
-    def resources(self: Any) -> pd.DataFrame:
+    def resources(self) -> pd.DataFrame:
         """Return the resource usage of the nodes and the host: one row per node and interval of `per_second()`.
 
             run.resources().pivot_table(index="second", columns="node", values="cpu_percent").plot()
@@ -148,7 +155,8 @@ class AnalysisMixin:
         workload, arm, node: str.
         second: float.
         role: str, `primary`, `replica`, or `down` if the node did not respond. The other containers of a Compose
-        project also have rows, with the role `container` or `down`. A backend on the host has `process`.
+        project also have rows, with the role `container` or `down`. With any cluster, so does the local backend of an
+        HTTP load, with the role `process` or `container`. For the servers alone, select their names in `node`.
         cpu_percent (of one core), memory_bytes, connections and the other metrics of a server: float. A name includes
         its unit; docs/reports.md lists them all.
         lag_bytes, lag_s: float, the replay lag of a replica, also while it is partitioned or down.
@@ -163,9 +171,9 @@ class AnalysisMixin:
         """
         from labkit.experiments.run_analysis_methods import tabulate_resources
 
-        return tabulate_resources(self)
+        return tabulate_resources(self._run)
 
-    def waits(self: Any) -> pd.DataFrame:
+    def waits(self) -> pd.DataFrame:
         """Return the average active sessions: one row per node, wait event and interval of `per_second()`.
 
             run.waits().groupby(["node", "wait_event"])["sessions"].mean().nlargest(3)
@@ -181,9 +189,9 @@ class AnalysisMixin:
         """
         from labkit.experiments.run_analysis_methods import tabulate_waits
 
-        return tabulate_waits(self)
+        return tabulate_waits(self._run)
 
-    def log(self: Any) -> pd.DataFrame:
+    def log(self) -> pd.DataFrame:
         """Return what the servers logged during the load: one row per entry, with second, node, level and message.
 
         `second` is on the time axis of `per_second()`, and negative in the warm-up. A run of several workloads or arms
@@ -192,9 +200,9 @@ class AnalysisMixin:
         """
         from labkit.experiments.run_analysis_methods import tabulate_log
 
-        return tabulate_log(self)
+        return tabulate_log(self._run)
 
-    def samples(self: Any, name: str) -> pd.DataFrame:
+    def samples(self, name: str) -> pd.DataFrame:
         """Return the rows that a query of `sample=` gave during the measured load: second, and the query's columns.
 
         Intervals are in seconds, LSNs in bytes, and booleans 0 or 1. A run of several arms also has the columns
@@ -202,10 +210,10 @@ class AnalysisMixin:
         """
         from labkit.experiments.run_analysis_methods import tabulate_samples
 
-        return tabulate_samples(self, name)
+        return tabulate_samples(self._run, name)
 
     def plot(
-        self: Any,
+        self,
         metrics: str | Sequence[str] | None = None,
         *,
         ax: Axes | None = None,
@@ -223,33 +231,34 @@ class AnalysisMixin:
         """
         from labkit.experiments.run_analysis_methods import plot
 
-        return plot(self, metrics, {"ax": ax, "axes": axes, "label": label, "figsize": figsize, **selection})
+        return plot(self._run, metrics, {"ax": ax, "axes": axes, "label": label, "figsize": figsize, **selection})
 
-    def _figures(self: Any) -> pd.DataFrame:
+    def _figures(self) -> pd.DataFrame:
         from labkit.experiments.run_analysis_methods import tabulate_main_results
 
-        return tabulate_main_results(self)
+        return tabulate_main_results(self._run)
 
-    def _build_notebook_record(self: Any) -> dict[str, Any]:
+    def _build_notebook_record(self) -> dict[str, Any]:
         from labkit.experiments.run_analysis_methods import build_notebook_record
 
-        return build_notebook_record(self)
+        return build_notebook_record(self._run)
 
-    def __repr__(self: Any) -> str:
-        label = f" {self.label!r}" if self.label else ""
-        return f"<Run {self.id}{label}: {self.state}{', a sample' if self.is_sample else ''}>"
+    def __repr__(self) -> str:
+        run = self._run
+        label = f" {run.label!r}" if run.label else ""
+        return f"<Run {run.id}{label}: {run.state}{', a sample' if run.is_sample else ''}>"
 
-    def __str__(self: Any) -> str:
+    def __str__(self) -> str:
         from labkit.experiments.run_analysis_methods import format_as_text
 
-        return format_as_text(self)
+        return format_as_text(self._run)
 
-    def _repr_mimebundle_(self: Any, **_: Any) -> dict[str, Any]:
+    def _repr_mimebundle_(self, **_: Any) -> dict[str, Any]:
         from labkit.experiments.run_analysis_methods import build_mime_bundle
 
-        return {**build_mime_bundle(self), RUN_MIME: {"id": self.id, "path": str(self.path)}}
+        return {**build_mime_bundle(self._run), RUN_MIME: {"id": self._run.id, "path": str(self._run.path)}}
 
-    def _ipython_display_(self: Any) -> None:
+    def _ipython_display_(self) -> None:
         from labkit.experiments.run_analysis_methods import display
 
-        display(self, self._repr_mimebundle_())
+        display(self._run, self._repr_mimebundle_())
