@@ -1,6 +1,6 @@
 """The labs through the papermill command, on embedded servers and in Docker.
 
-Lab 3 consists of the kit's programs, which tests/cluster/kit/test_kit_programs.py runs in Docker.
+Lab 3 consists of the kit's programs, which tests/cluster/kit/test_loads_on_each_provider.py runs in Docker.
 """
 
 import ast
@@ -167,9 +167,12 @@ def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, tmp_path, 
     checks += "\nassert list(labkit.frames.faults(writes.run).what) == ['disconnect pg2', 'disconnect pg3', 'kill pg1']"
     other_mode = "FIRST 1" if mode == "async" else "async"
     checks += f"""
+from labkit.course import kill_finding
 described = job.describe_kill(writes.run, {other_mode!r})
 assert sum("Without a replica" in sentence for sentence in described) == 1, described
 assert described == job.describe_kill(writes.run, mode)
+cited = kill_finding.cite_other_mode(cluster_name, {other_mode!r})
+assert f"{{audit.lost:,}} of {{audit.acknowledged:,}} acknowledged rows" in cited, cited
 assert list(labkit.frames.faults(control_kill.run).what) == list(labkit.frames.faults(writes.run).what)
 assert control_kill.run.parameters["vus"] == 3
 assert control_kill.run.path.name < writes.run.path.name
