@@ -40,7 +40,7 @@ def read_dates(
     rewritten = rewrite_dotted_dates(texts, server_order, locate)
     if _is_readable_only_day_first(texts, rewritten, server_order):
         rewritten = _rewrite(texts, "DMY", server_order, _ANY_SEPARATOR, _ANY_YEAR)
-        warnings = [_describe_guessed_order(texts, _ANY_SEPARATOR, _ANY_YEAR)]
+        warnings = [_describe_guessed_order(texts, _ANY_SEPARATOR, _ANY_YEAR) or _describe_year_first_reading(texts)]
     else:
         warnings = [
             _describe_guessed_order(texts, _DOT, _choose_dotted_year(server_order)),
@@ -126,6 +126,16 @@ def _describe_guessed_order(texts: pa.ChunkedArray, separator: str, year: str) -
             f"dates such as {date!r:.60} were read day first, but all of them also fit month first; {_STATE_THE_ORDER}"
         )
     return None
+
+
+def _describe_year_first_reading(texts: pa.ChunkedArray) -> str | None:
+    """Return a warning if each day-first date could also begin with its year, as 24/01/15 can."""
+    position = _find_first(texts, _build_pattern(_DAY, _MONTH, _DAY, _ANY_SEPARATOR))
+    ruled_out = _find_first(texts, _build_pattern(_DAY, _MONTH, _YEAR_THAT_IS_NO_DAY, _ANY_SEPARATOR))
+    if position is None or ruled_out is not None:
+        return None
+    date = texts[position].as_py()
+    return f"dates such as {date!r:.60} were read day first, but all of them also fit year first; {_STATE_THE_ORDER}"
 
 
 def describe_ambiguous_dates(texts: pa.ChunkedArray, server_order: str, *, dotted_are_rewritten: bool) -> str | None:

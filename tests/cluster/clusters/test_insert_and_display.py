@@ -335,6 +335,12 @@ def test_column_that_the_server_would_refuse_is_read_day_first(node, caplog):
     assert not caplog.records
 
 
+def test_refused_dates_that_also_fit_year_first_cause_a_warning(node, caplog):
+    stored = round_trip(node, [("date", pd.Series(["24/01/15", "24/02/03"]))], "::text")
+    (warning,) = caplog.messages
+    assert (stored, "year first" in warning) == ([["2015-01-24", "2003-02-24"]], True)
+
+
 def test_slashed_dates_in_both_orders_are_refused(node):
     with pytest.raises(ClusterError, match="row 1, column c0"):
         round_trip(node, [("date", pd.Series(["05/13/1990", "17/11/1985"]))])
