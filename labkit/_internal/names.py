@@ -48,6 +48,9 @@ ReplicaCondition = Literal["alike", "slowed", "behind"]
 alike: all are identical. slowed: one replica gets half its CPU time. behind: one replica lags.
 """
 
+CONDITION_SUFFIXES: Final = {"alike": ", replicas alike", "slowed": ", one slowed", "behind": ", one behind"}
+"""What a routing run appends to a workload's name for each ReplicaCondition. Stored runs contain these texts."""
+
 RouteFault = Literal["killed", "paused", "behind", "failover", "patroni-failover"]
 """A fault injected while reads are routed to replicas; see ROUTE_FAULTS in faults.py."""
 
@@ -134,3 +137,8 @@ def format_budget_suffix(cpus: float | None) -> str:
 def remove_budget_suffix(workload: str, cpus: float | None) -> str:
     """Return the plain name of a stored workload that ran with this CPU quota per node."""
     return workload.removesuffix(format_budget_suffix(cpus))
+
+
+def remove_condition_suffix(workload: str, condition: str) -> str:
+    """Return the plain name of a stored workload that ran under this ReplicaCondition."""
+    return workload.removesuffix(CONDITION_SUFFIXES.get(condition, ""))

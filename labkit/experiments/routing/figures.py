@@ -6,6 +6,7 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
+from labkit._internal.names import remove_condition_suffix
 from labkit._internal.number_formatting import format_measurement
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
@@ -41,7 +42,8 @@ def plot_steady_state_throughput(run: Run, *, figsize: FigureSize = None) -> Fig
     frame = cost_per_route(run)
     if frame["route"].eq(ROUND_ROBIN).all():
         return make_message_figure(f"No other route was measured to compare with {ROUND_ROBIN}.", figsize)
-    frame = frame[frame["route"] != ROUND_ROBIN].assign(load=frame["workload"].str.partition(", ")[0])
+    plain_names = list(map(remove_condition_suffix, frame["workload"], frame["condition"]))
+    frame = frame.assign(load=plain_names)[frame["route"] != ROUND_ROBIN]
     loads, routes = list(dict.fromkeys(frame["load"])), list(dict.fromkeys(frame["route"]))
     with new_figure(_ROW_HEIGHT_IN * 1.6 * len(routes) + 1.2, figsize) as sheet:
         axes = sheet.subplots(1, len(loads), sharey=True, squeeze=False)[0]

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from labkit._internal.names import ReplicaCondition
+from labkit._internal.names import CONDITION_SUFFIXES, ReplicaCondition
 from labkit.analysis.statistics import intervals
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import apply_replica_condition
@@ -27,16 +27,11 @@ LAG_DETECTION_S = 1.5
 """How long to wait until the health checks have noticed a lagging replica. They run every few tenths of a second."""
 MIN_ROUNDS = 10
 """The minimum number of rounds before the measurement of a route may stop early."""
-_CONDITION_LABELS: Mapping[ReplicaCondition, str] = {
-    "alike": "replicas alike",
-    "slowed": "one slowed",
-    "behind": "one behind",
-}
 
 
 def format_workload_label(load: str, state: ReplicaCondition) -> str:
     """Return a workload's name with the state of the replicas, such as `get-user, one slowed`."""
-    return f"{load}, {_CONDITION_LABELS[state]}"
+    return load + CONDITION_SUFFIXES[state]
 
 
 def measure_routes(reads: PreparedLoad, routes: Sequence[ReadRoutingMethod], active: RouteTargets, p: Routing) -> None:
