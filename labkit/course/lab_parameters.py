@@ -111,9 +111,26 @@ class LabParameters(Parameters):
 
     @classmethod
     def _uses_added_parameter(cls, namespace: Mapping[str, Any], name: str) -> bool:
-        if line := cls.added_parameters[name]:
-            return notebook_parameters.has_parameter_line(namespace, name, line)
-        return notebook_parameters.is_declared_by_lab(namespace, name)
+        if (line := cls.added_parameters[name]) is None:
+            return notebook_parameters.is_declared_by_lab(namespace, name)
+        if notebook_parameters.has_labs_comment(namespace, name, line):
+            return True
+        # A line without that comment may be the student's own, so it must not stop the lab.
+        return notebook_parameters.is_in_labs_place(namespace, name, line) and not cls._adds_problem(namespace, name)
+
+    @classmethod
+    def _adds_problem(cls, namespace: Mapping[str, Any], name: str) -> bool:
+        """Return whether the value of an added parameter is invalid, alone or with the lab's older parameters."""
+
+        def count_problems(*names: str) -> int:
+            try:
+                cls.build({each: namespace[each] for each in names if each in namespace})
+            except BadInput as error:
+                return len(error.problems)
+            return 0
+
+        older = [row["name"] for row in cls.table() if row["name"] not in cls.added_parameters]
+        return count_problems(*older, name) > count_problems(*older)
 
     @classmethod
     def _select_used_values(cls, values: dict[str, Any]) -> dict[str, Any]:

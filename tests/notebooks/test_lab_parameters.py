@@ -179,12 +179,12 @@ def test_newer_parameter_is_a_tag_in_a_saved_copy_without_it(number, name, capsy
     assert "x" not in [*lab.label_variables(variables).values(), *lab.select_conditions(variables).values()]
 
 
-def run_edited_cell(number, name, *, keeps_place, comment=""):
-    """Return the variables of a lab whose line for `name` is retyped with the value [1], in place or at the end."""
+def run_retyped_cell(number, name, text, *, keeps_place=True):
+    """Return the variables of a lab whose line for `name` has the right-hand side `text`, in place or at the end."""
     lines = read_parameter_cell(number).splitlines()
     position = next(index for index, line in enumerate(lines) if line.startswith(f"{name} ="))
     del lines[position]
-    lines.insert(position if keeps_place else len(lines), f"{name} = [1]  {comment}")
+    lines.insert(position if keeps_place else len(lines), f"{name} = {text}")
     variables = {"In": ["\n".join(lines)]}
     exec(variables["In"][0], variables)
     return variables
@@ -198,17 +198,27 @@ ADDED_LINES = [
 ]
 
 
+@pytest.mark.parametrize("keeps_place", [True, False])
 @pytest.mark.parametrize(("number", "name", "line"), ADDED_LINES)
-def test_students_own_variable_with_a_newer_parameters_name_is_not_checked(number, name, line):
-    variables, lab = run_edited_cell(number, name, keeps_place=False), LAB_PARAMETERS[number]
+def test_only_the_labs_own_line_of_a_newer_parameter_can_stop_the_lab(number, name, line, keeps_place):
+    variables, lab = run_retyped_cell(number, name, "[1]", keeps_place=keeps_place), LAB_PARAMETERS[number]
     lab.check_variables(variables)
     assert variables[name] == [1]
     assert [1] not in lab.label_variables(variables).values()
 
     assert f"# {line.comment}" in read_parameter_cell(number)
-    for edit in ({"keeps_place": True}, {"keeps_place": False, "comment": f"# {line.comment}"}):
-        with pytest.raises(labkit.BadInput, match=name):
-            lab.check_variables(run_edited_cell(number, name, **edit))
+    with pytest.raises(labkit.BadInput, match=name):
+        lab.check_variables(run_retyped_cell(number, name, f"[1]  # {line.comment}", keeps_place=keeps_place))
+
+
+def test_retyped_line_is_the_labs_only_in_its_place_and_with_a_usable_value():
+    lab = LAB_PARAMETERS[1]
+    for keeps_place, shown in ((True, 2), (False, None)):
+        variables = run_retyped_cell(1, "processes", "2", keeps_place=keeps_place)
+        assert lab.label_variables(variables).get("load generators") == shown
+    assert lab.check_variables(run_retyped_cell(1, "node_memory", "'1g'")).node_memory == ""
+    with pytest.raises(labkit.BadInput, match="search_json"):
+        LAB_PARAMETERS[4].check_variables(run_retyped_cell(4, "search_json", "'{}'", keeps_place=False))
 
 
 @pytest.mark.parametrize(("name", "value"), [("search_method", "post"), ("allow_quota", "true")])

@@ -17,7 +17,13 @@ from labkit.clusters.providers.compose import saved_settings
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.system import containerization, external_commands
 from labkit.course.own_stack.discovery import api_discovery, backend_ports, rejected_requests
-from labkit.course.own_stack.discovery.backend_api import ADDED_PARAMETERS, BackendApi, mask_text, uses_search_parameter
+from labkit.course.own_stack.discovery.backend_api import (
+    ADDED_PARAMETERS,
+    BackendApi,
+    find_search_parameter_problem,
+    mask_text,
+    uses_search_parameter,
+)
 from labkit.course.own_stack.example_stack import DEFAULT_URL, compose_example
 from labkit.errors import BadInput, RunNotFound
 from labkit.kit.measuring.notebook_runs import SERIES_NAMES
@@ -106,6 +112,9 @@ class LabProject:
         self._move_reads_back()
         # In a saved copy that lacks a parameter, a variable of that name only tags a job.
         absent = dict.fromkeys(name for name in ADDED_PARAMETERS if not uses_search_parameter(parameters, name))
+        for name in absent:
+            if problem := find_search_parameter_problem(name, parameters.get(name)):
+                print_notice(f"labkit does not use the variable {problem}.", stderr=True)
         api = api_discovery.find_api(
             stack, {**parameters, **absent}, startup_s, guess_login=bool(absent), earlier_urls=earlier_urls
         )

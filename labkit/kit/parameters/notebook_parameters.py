@@ -104,21 +104,21 @@ class ParameterLine(NamedTuple):
     comment: str
 
 
-def has_parameter_line(namespace: Mapping[str, Any], name: str, line: ParameterLine) -> bool:
-    """Return whether a lab's parameter cell sets `name` in the lab's own line, and not in one that a student added.
-
-    The line's place or its comment suffices, because students move lines and retype them.
-    """
+def has_labs_comment(namespace: Mapping[str, Any], name: str, line: ParameterLine) -> bool:
+    """Return whether the parameter cell has the lab's own line for `name`. Outside a notebook, any variable counts."""
     if "In" not in namespace:
         return name in namespace
-    return any(
-        f"# {line.comment}" in code or (line.below, name) in itertools.pairwise(_parse_cell_assignments(code))
-        for code in _list_declaring_cells(namespace, name)
-    )
+    return any(f"# {line.comment}" in code for code in _list_declaring_cells(namespace, name))
+
+
+def is_in_labs_place(namespace: Mapping[str, Any], name: str, line: ParameterLine) -> bool:
+    """Return whether the parameter cell sets `name` where the lab does, as after a student has retyped that line."""
+    cells = _list_declaring_cells(namespace, name)
+    return any((line.below, name) in itertools.pairwise(_parse_cell_assignments(code)) for code in cells)
 
 
 def _list_declaring_cells(namespace: Mapping[str, Any], name: str) -> list[str]:
-    cells = (code for code in namespace["In"] if isinstance(code, str) and not _is_papermill_cell(code))
+    cells = (code for code in namespace.get("In", ()) if isinstance(code, str) and not _is_papermill_cell(code))
     return [code for code in cells if name in code and _parse_cell_assignments(code).keys() >= {name, "cluster_name"}]
 
 
