@@ -2,10 +2,10 @@
 
 # make inspects .venv only once, so it would not notice that `clean` has deleted it. Give each goal a make of its own.
 ifneq ($(and $(filter clean,$(MAKECMDGOALS)),$(word 2,$(MAKECMDGOALS))),)
-.PHONY: each-goal $(MAKECMDGOALS)
-$(sort $(MAKECMDGOALS)): each-goal
+.PHONY: _each-goal $(MAKECMDGOALS)
+$(sort $(MAKECMDGOALS)): _each-goal
 	@:
-each-goal:
+_each-goal:
 	@for goal in $(MAKECMDGOALS); do $(MAKE) --no-print-directory $$goal || exit; done
 else
 
