@@ -91,8 +91,11 @@ def build_loss_finding(
         citation = kill_finding.cite_other_mode(cluster_name, main.mode)
         return [lab_report.build_finding([f"{result}.", *details, citation], runs)]
     other = _AuditedKill("control", control.run, control.audit)
+    # A joint hand-in quotes only the first sentence, and without this fact the loss would pass for the usual one.
+    were_isolated = all(kill_finding.find_isolation_s(each.run) for each in (main, other))
+    fault = " (both times, the lab disconnected the replicas before the kill)" if were_isolated else ""
     sentences = [
-        f"{result}; with {other.conditions}, {other.loss} were lost.",
+        f"{result}; with {other.conditions}, {other.loss} were lost{fault}.",
         f"This report shows the steps of the main experiment, with {kill_finding.name_mode(main.mode)}.",
         *details,
         "The control had the same load and fault in the other mode, on a fresh cluster.",

@@ -194,6 +194,7 @@ assert control_kill.run.path.name < writes.run.path.name
     assert "0" not in (quorum[2], asynchronous[3])
     assert asynchronous[4] == "went on"
     assert re.findall(r"([\d,]+) of ([\d,]+)", page.strong.text) == [(row[3], row[2]) for row in (by_hand, control)]
+    assert "disconnected" in page.strong.text
     assert "separate run" not in finding
     assert ("commits went on" if mode == "async" else "commits stopped") in finding
     assert mode in conditions
