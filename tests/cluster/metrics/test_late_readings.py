@@ -89,7 +89,9 @@ def test_late_reading_is_excused_until_the_node_freezes(cluster, run, delay_read
             wait_for_event(run, ProbeFailed)
             assert not list_events(run, ProbeRecovered)
         wait_for_event(run, ProbeRecovered)
-    assert [event.reason for event in list_events(run, ProbeFailed)] == ["no answer within 2 s"]
+    (failure,) = list_events(run, ProbeFailed)
+    # The probe reconnects after a cancelled query, so the freeze can also hit its login. Both count as timeouts.
+    assert failure.reason in ("no answer within 2 s", "connection timeout expired")
 
 
 def test_late_sampler_blames_no_node(cluster, run):
