@@ -52,7 +52,7 @@ _RUN_STORAGE_MEMBERS = (
 _STACK_LAB_MEMBERS = {
     *("start_example", "find_backend", "count_rows", "check_writes", "check_replicas", "remove_example"),
     *("plan_loads", "limit_nodes", "open_comparison", "prepare_kill", "describe_failover", "tabulate_losses"),
-    *("show_limits", "show_quota_comparison", "show_warnings", "show_finding"),
+    *("show_limits", "show_quota_comparison", "show_warnings", "show_finding", "index_by_node"),
 }
 _READ_COMPARISON_MEMBERS = {"runs", "runs_by_step", "get_first_pair", "tabulate_scans"}
 CLASSES = (
