@@ -1,4 +1,4 @@
-"""The main report and lab 1 give their page although every reading of the machine fails."""
+"""The main report and labs 1 and 2 give their page although every reading of the machine fails."""
 
 import os
 import subprocess
@@ -38,10 +38,17 @@ def test_main_report():
 
 
 @pytest.mark.before_release
-def test_lab_1(tmp_path):
-    values = {"provider": "embedded", "users": 5000, "vus": 20, "connections": 4, "duration_s": 3, "turns_s": 1}
+@pytest.mark.parametrize(
+    ("notebook", "values"),
+    [
+        ("1_read_replicas.ipynb", {"users": 5000, "vus": 20, "connections": 4, "duration_s": 3, "turns_s": 1}),
+        ("2_quorum_and_failover.ipynb", {"vus": 3, "duration_s": 1}),
+    ],
+    ids=["1", "2"],
+)
+def test_lab(tmp_path, notebook, values):
     options = [str(word) for pair in values.items() for word in ("-p", *pair)]
-    lab, executed = PROJECT / "notebooks/labs/1_read_replicas.ipynb", tmp_path / "lab1.ipynb"
+    lab, executed = PROJECT / "notebooks/labs" / notebook, tmp_path / notebook
     run_on_failing_host(sys.executable, *list_papermill_arguments(), lab, executed, *options)
-    run_on_failing_host(LABKIT, "hand-in", executed, "-o", tmp_path / "lab1.html")
-    assert REASON in (tmp_path / "lab1.html").read_text()
+    run_on_failing_host(LABKIT, "hand-in", executed, "-o", tmp_path / "lab.html")
+    assert REASON in (tmp_path / "lab.html").read_text()
