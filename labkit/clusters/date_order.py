@@ -37,7 +37,7 @@ def read_dates(
     """
     if _find_first(texts, r"^\D*\d\d?\D") is None:  # as in a column of ISO dates
         return texts, []
-    rewritten = rewrite_dotted_dates(texts, server_order, locate)
+    rewritten = _rewrite_dotted_dates(texts, server_order, locate)
     if _is_readable_only_day_first(texts, rewritten, server_order):
         rewritten = _rewrite(texts, "DMY", server_order, _ANY_SEPARATOR, _ANY_YEAR)
         warnings = [_describe_guessed_order(texts, _ANY_SEPARATOR, _ANY_YEAR) or _describe_year_first_reading(texts)]
@@ -65,7 +65,7 @@ def _choose_dotted_year(server_order: str) -> str:
     return _LONG_YEAR if server_order == "YMD" else _ANY_YEAR  # under YMD, 25.03.05 is in 2025
 
 
-def rewrite_dotted_dates(texts: pa.ChunkedArray, server_order: str, locate: Callable[[int], str]) -> pa.ChunkedArray:
+def _rewrite_dotted_dates(texts: pa.ChunkedArray, server_order: str, locate: Callable[[int], str]) -> pa.ChunkedArray:
     """Rewrite dotted dates so that the server reads them day first, or month first if one of them requires that.
 
     Raises BadInput if the dates require both orders.

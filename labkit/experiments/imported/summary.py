@@ -33,6 +33,7 @@ from labkit.results.schema.answer import Answer, BetterDirection, Caveat, Follow
 from labkit.results.store import Run
 
 _RATE, _MEAN, _P50, _P99 = "requests/s", "mean, ms", "p50, ms", "p99, ms"
+_MIN_NAMED_VARIANTS = 3  # With two variants, there is only one change, and its row need not name the variant.
 _MEASURES: dict[str, tuple[str, BetterDirection]] = {
     "requests_per_s": (_RATE, "more"),
     "mean_ms": (_MEAN, "less"),
@@ -158,8 +159,8 @@ def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure, int]]:
     for metric, (measure, better) in _MEASURES.items():
         for pair in iter_rows(compare.arms(run, [metric])):
             change = compare.compare_arm_pair(run, pair.workload, pair.arm, pair.against)[metric]
-            label = _build_load_label(run, pair.workload, pair.arm, min_sides=3)
-            subject = pair.arm if _count_variants(run) >= 3 else pair.workload
+            label = _build_load_label(run, pair.workload, pair.arm, min_sides=_MIN_NAMED_VARIANTS)
+            subject = pair.arm if _count_variants(run) >= _MIN_NAMED_VARIANTS else pair.workload
             row = paired_changes.build_change_row(label, measure, better, change, subject)
             # A CI from 0.1 to 10 times the baseline is too wide to be useful.
             is_useless = change.relative_low < -0.9 and change.relative_high > 9

@@ -100,7 +100,7 @@ def is_declared_by_lab(namespace: Mapping[str, Any], name: str) -> bool:
 class ParameterLine(NamedTuple):
     """The line that a release added to a lab's parameter cell: the parameter above it, and how its comment begins."""
 
-    below: str
+    parameter_above: str
     comment: str
 
 
@@ -114,7 +114,7 @@ def has_labs_comment(namespace: Mapping[str, Any], name: str, line: ParameterLin
 def is_in_labs_place(namespace: Mapping[str, Any], name: str, line: ParameterLine) -> bool:
     """Return whether the parameter cell sets `name` where the lab does, as after a student has retyped that line."""
     cells = _list_declaring_cells(namespace, name)
-    return any((line.below, name) in itertools.pairwise(_parse_cell_assignments(code)) for code in cells)
+    return any((line.parameter_above, name) in itertools.pairwise(_parse_cell_assignments(code)) for code in cells)
 
 
 def _list_declaring_cells(namespace: Mapping[str, Any], name: str) -> list[str]:
