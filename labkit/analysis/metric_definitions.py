@@ -118,7 +118,8 @@ def _latency(key: str, name: str, title: str, prefix: str, hint: str, label: str
 
 def _server(key: str, name: str, title: str, unit: str, column: str, hint: str, **fields: Any) -> MetricDefinition:
     """Define a metric with one line per server. Its column in `run.resources()` has the name of its samples."""
-    return MetricDefinition(name, title, unit, (column,), hint, key=key, **{"wide": column} | fields)
+    fields.setdefault("wide", column)
+    return MetricDefinition(name, title, unit, (column,), hint, key=key, **fields)
 
 
 def _optional(key: str, name: str, title: str, unit: str, column: str, hint: str, **fields: Any) -> MetricDefinition:

@@ -72,7 +72,8 @@ def capture_command(
     else:
         workload_builder.write_workload(workload, output)
         ending = [*_format_next_steps(workload, output, workload_builder.LEFT_OUT_FILE, WEIGHTS_FILE)]
-    result = dataclasses.asdict(workload) | {"folder": None if dry_run else str(output)}
+    result = dataclasses.asdict(workload)
+    result["folder"] = None if dry_run else str(output)
     for script in result["scripts"]:
         # Keep each script's SQL out of the JSON output, because it contains values from the user's tables or logs.
         del script["text"]

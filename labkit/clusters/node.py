@@ -388,7 +388,7 @@ class Node(UserFacing):
         }
         if role_name == ROLE_NAMES["app"]:  # for the other roles, it would replace a subscription's or replica's name
             keywords["application_name"] = "labkit"
-        return make_conninfo(**(keywords | self._options | options))
+        return make_conninfo(**{**keywords, **self._options, **options})
 
     def connect(self, user: User = "admin", **kwargs: Any) -> Connection:
         """Open a connection in autocommit mode; `kwargs` are passed to psycopg.connect.

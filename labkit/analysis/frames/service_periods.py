@@ -159,7 +159,8 @@ def list_tenures(run: Run, block: LoadBlock) -> list[Tenure]:
         return []
     successes = read_block_service(run, block).successes
     tenures, node, from_ns, last_ns = [], block.nodes[0], block.from_ns, block.from_ns
-    for first_ns, end_ns, responder in sorted((*period, n) for n in successes for period in successes[n].tolist()):
+    periods = sorted((start, end, name) for name in successes for start, end in successes[name].tolist())
+    for first_ns, end_ns, responder in periods:
         if responder != node:
             tenures.append(Tenure(node, from_ns, min(last_ns, first_ns), first_ns, responder))
             node, from_ns = responder, first_ns

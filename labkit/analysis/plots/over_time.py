@@ -129,7 +129,7 @@ def side_by_side(
         figure.set_size_inches(*figsize)
     has_frame = mpl.rcParams["legend.frameon"]
     with style_context(grid[0, 0]):
-        for name, row in zip(names, grid, strict=True):
+        for name, row in zip(names, grid.tolist(), strict=True):
             metric = (PLOT_METRICS | _COLUMN_METRICS).get(name, PLOT_METRICS["errors"])
             if name not in PLOT_METRICS and any(name in query_samples.read_query_samples(c.run) for c in columns):
                 entries, options = _draw_sampled_query(name, columns, row), {"labelspacing": 0.2}

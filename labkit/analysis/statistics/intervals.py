@@ -215,7 +215,7 @@ def unpaired_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
     parts = sum(error**2 / (sample.shape[-1] - 1) for error, sample in zip(squared_errors, (a, b), strict=True))
     error = squared_errors[0] + squared_errors[1]
     degrees_of_freedom = np.divide(error**2, parts, out=np.ones_like(error), where=error > 0)
-    half_width = _nan_if_zero(scipy.special.stdtrit(degrees_of_freedom, _QUANTILE) * np.sqrt(error))
+    half_width = _nan_if_zero(np.asarray(scipy.special.stdtrit(degrees_of_freedom, _QUANTILE) * np.sqrt(error), float))
     return np.exp(estimate), np.exp(estimate - half_width), np.exp(estimate + half_width)
 
 

@@ -7,7 +7,7 @@ import math
 import operator
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from labkit.errors import BadInput
@@ -162,7 +162,7 @@ def _check_comparison(threshold: Threshold) -> Threshold:
     if threshold.comparison.startswith("="):
         if not threshold.is_count_or_maximum or threshold.metric in ("max", "outage"):
             raise BadInput("= applies only to counts; use < or >")
-        return Threshold(**vars(threshold) | {"comparison": "="})
+        return replace(threshold, comparison="=")
     if threshold.comparison == "<" and threshold.of != "change" and not threshold.limit:
         raise BadInput(
             "no metric can be below 0" + ("; to require none, write = 0" if threshold.is_count_or_maximum else "")

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import repeat
 from pathlib import Path
+from typing import Any
 
 import psutil
 
@@ -90,7 +91,11 @@ def run_as_server_account(
 
     Pass `deadline_s` for a program that may ask for a password, such as repmgr: it then runs without a terminal.
     """
-    options = account.subprocess_arguments(argv) | {"cwd": folder, "env": build_server_environment(extra)}
+    options: dict[str, Any] = {
+        **account.subprocess_arguments(argv),
+        "cwd": folder,
+        "env": build_server_environment(extra),
+    }
     if deadline_s is not None:
         return run_without_terminal(**options, deadline_s=deadline_s)
     return subprocess.run(**options, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)

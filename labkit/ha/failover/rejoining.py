@@ -416,10 +416,8 @@ def _stop_cleanly(old: Node, control: SupportsOfflineFileAccess, deadline_s: flo
 
 def _rewind(new: Node, control: SupportsOfflineFileAccess) -> None:
     """Run pg_rewind against `new`. Raises ClusterError if it fails, which may leave the data unusable."""
-    source = conninfo_to_dict(new.conninfo("admin")) | {
-        "host": new.replication_address[0],
-        "port": new.replication_address[1],
-    }
+    source = conninfo_to_dict(new.conninfo("admin"))
+    source["host"], source["port"] = new.replication_address
     password = str(source.pop("password"))
     control.run_program(
         "pg_rewind",

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters import operation_events
@@ -98,7 +99,7 @@ def _create_container_probes(cluster: Cluster) -> tuple[list[Probe], set[int]]:
     """Return a probe for each container of a Compose project that is not a node, and their published ports."""
     probes, ports = list[Probe](), set[int]()
     containers = getattr(cluster, "containers", {})
-    controls = [*containers.values(), *(node.control for node in cluster.nodes)] if containers else []
+    controls: list[Any] = [*containers.values(), *(node.control for node in cluster.nodes)] if containers else []
     with ThreadPoolExecutor(_MAX_DOCKER_REQUESTS) as pool:
         for control in controls:  # Each container's first reading can take a second, so start them together.
             pool.submit(control.read_resource_usage)

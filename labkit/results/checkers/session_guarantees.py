@@ -103,7 +103,7 @@ def find_causality_violations(ops: SessionOperations) -> StaleReads:
     writes = np.flatnonzero(ops.is_write & (ops.version > 0))  # Version 0 means that the write's version is unknown.
     original_by_reply = pd.Series(ops.reply_to[writes]).groupby([ops.key[writes], ops.version[writes]]).min()
     versions_read = pd.MultiIndex.from_arrays([ops.key[ops.reads], ops.version[ops.reads]])
-    original = original_by_reply.reindex(versions_read, fill_value=0).to_numpy(np.int64)
+    original = np.asarray(original_by_reply.reindex(versions_read, fill_value=0), np.int64)
     replies, original = ops.reads[original > 0], original[original > 0]
     original_registers = ops.compute_session_register_ids(replies, ops.key[replies] - 1)
     due = TimedVersions(original_registers, ops.end_ns[replies], original, replies)

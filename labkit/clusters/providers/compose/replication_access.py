@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from psycopg.conninfo import make_conninfo
 
@@ -39,10 +40,9 @@ def probe_login(replica: ServerControlWithFiles, keywords: Mapping[str, str | in
 
     A timeout is reported as a network problem, so `timeout_s` must allow for a login on an overloaded machine.
     """
-    login = {name: value for name, value in keywords.items() if name not in ("password", "hostaddr")}
-    conninfo = make_conninfo(
-        "", **login | {"replication": "true", "connect_timeout": timeout_s, "application_name": "labkit_check"}
-    )
+    login: dict[str, Any] = {name: value for name, value in keywords.items() if name not in ("password", "hostaddr")}
+    login.update(replication="true", connect_timeout=timeout_s, application_name="labkit_check")
+    conninfo = make_conninfo("", **login)
     try:
         replica.run_program("psql", "-Xwc", "IDENTIFY_SYSTEM", conninfo, password=str(keywords.get("password") or ""))
     except ClusterError as error:

@@ -245,7 +245,8 @@ def _adapt_conninfo(node: Node, conninfo: str) -> str:
         keywords["passfile"] = node.passfile
     host, port = upstream.replication_address
     keywords.pop("hostaddr", None)
-    return make_conninfo("", **keywords | {"host": host, "port": port, "application_name": node.name})
+    keywords.update(host=host, port=port, application_name=node.name)
+    return make_conninfo("", **keywords)
 
 
 def _wait_for_role(node: Node, server: EmbeddedServer, deadline_s: float, read_new_log: Callable[[], str]) -> None:

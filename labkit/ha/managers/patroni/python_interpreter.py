@@ -186,7 +186,7 @@ def _copy_patroni_packages() -> Path:
 def _list_required_distributions() -> list[metadata.Distribution]:
     """Return Patroni and its installed direct and indirect dependencies. Raises ProviderUnavailable."""
     distributions: dict[str, metadata.Distribution] = {}
-    todo = [("patroni", EXTRAS)]
+    todo: list[tuple[str, tuple[str, ...]]] = [("patroni", EXTRAS)]
     while todo:
         name, extras = todo.pop()
         try:

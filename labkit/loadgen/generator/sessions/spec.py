@@ -47,7 +47,8 @@ class SessionWorkload:
         values = {
             field.name: getattr(parameters, field.name) for field in fields(SessionWorkload) if field.name != "scripts"
         }
-        return SessionWorkload(**values | {"seed": seed}, scripts=scripts)
+        values["seed"] = seed
+        return SessionWorkload(**values, scripts=scripts)
 
 
 @dataclass(frozen=True, kw_only=True)
