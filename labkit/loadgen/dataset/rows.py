@@ -93,7 +93,12 @@ class DatasetSpec:
     def fingerprint(self) -> str:
         """A string with everything that determines the rows, including the versions of Faker and numpy."""
         versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in ("faker", "numpy"))
-        return f"users {self.users}, locale {self.locale}, seed {self.seed}, format {_FORMAT_VERSION}, {versions}"
+        return f"{format_fingerprint_prefix(self)}, {versions}"
+
+
+def format_fingerprint_prefix(spec: DatasetSpec) -> str:
+    """Return the part of `spec.fingerprint` that precedes the versions of Faker and numpy."""
+    return f"users {spec.users}, locale {spec.locale}, seed {spec.seed}, format {_FORMAT_VERSION}"
 
 
 @dataclass(frozen=True)

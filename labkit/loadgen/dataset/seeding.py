@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from uuid import UUID
 
 import psycopg
 from psycopg.sql import SQL, Identifier
@@ -24,7 +25,7 @@ from labkit.clusters.providers.provider_metadata import COMPOSE, PROVIDER_DECLAR
 from labkit.clusters.system import machine
 from labkit.clusters.table_ownership import check_replaceable, is_created_by_labkit, mark_as_created_by_labkit
 from labkit.errors import ClusterError, Declined
-from labkit.loadgen.dataset.rows import BLOCK_ROWS, DatasetSpec, generate_copy_text
+from labkit.loadgen.dataset.rows import BLOCK_ROWS, DatasetSpec, format_fingerprint_prefix, generate_copy_text
 from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.results.schema import RecordedDataset, SeedingStats
 
@@ -53,6 +54,9 @@ CREATE TABLE users (
 _PRIMARY_KEY = "ALTER TABLE users ADD PRIMARY KEY (id)"
 # text_pattern_ops serves LIKE 'prefix%' whatever the database's collation is.
 _NAMES_INDEX = "CREATE INDEX users_names ON users (second_name text_pattern_ops, first_name text_pattern_ops)"
+_COUNT_MATCHING_USERS = """
+SELECT count(*) FROM unnest(%s::uuid[], %s::text[], %s::text[]) AS expected (id, first_name, second_name)
+JOIN users USING (id, first_name, second_name)"""
 
 
 @runtime_checkable
@@ -99,7 +103,7 @@ def find_seeded_users(node: Node) -> SeedingStats | None:
         fingerprint = _read_recorded_fingerprint(connection) or ""
         if match := re.match(r"users (\d+), locale (\w+), seed (\d+),", fingerprint):
             spec = DatasetSpec(int(match[1]), match[2], int(match[3]))
-            if spec.fingerprint == fingerprint:
+            if _is_seeded_with(connection, spec):
                 recorded_spec = RecordedDataset(**asdict(spec))
                 return SeedingStats(spec=recorded_spec, already_there=True, **_read_relation_sizes(connection))
     return None
@@ -117,10 +121,11 @@ def _seed_primary(
     connection.execute("SET synchronous_commit = local")
     connection.execute(SQL("SET lock_timeout = {}").format(_LOCK_TIMEOUT))
     connection.execute("SELECT pg_advisory_lock(hashtext('labkit_dataset'))")
-    if cluster.provider == COMPOSE.name and _read_recorded_fingerprint(connection) != spec.fingerprint:
+    is_seeded = _is_seeded_with(connection, spec)
+    if cluster.provider == COMPOSE.name and not is_seeded:
         _check_users_table_is_absent(connection)
     check_replaceable(connection, "users")
-    if _read_recorded_fingerprint(connection) == spec.fingerprint:
+    if is_seeded:
         if not _have_replicas_caught_up(cluster, connection):
             cluster.wait_for_undelayed_replicas(CATCHUP_DEADLINE_S, required)
         return SeedingStats(spec=recorded_spec, already_there=True, **_read_relation_sizes(connection))
@@ -271,6 +276,27 @@ def _copy_rows(connection: psycopg.Connection[Any], spec: DatasetSpec, progress:
         for number, block in enumerate(generate_copy_text(spec), start=1):
             copy.write(block)
             bar.update(min(number * BLOCK_ROWS, spec.users))
+
+
+def _is_seeded_with(connection: psycopg.Connection[Any], spec: DatasetSpec) -> bool:
+    """Return whether the users table was fully seeded with the rows of `spec`.
+
+    Other versions of Faker and numpy usually generate the same rows. Their table counts if the first users have the
+    names that the search workload expects.
+    """
+    recorded = _read_recorded_fingerprint(connection) or ""
+    if recorded == spec.fingerprint:
+        return True
+    if not recorded.startswith(f"{format_fingerprint_prefix(spec)},"):
+        return False
+    numbers = range(min(spec.users, BLOCK_ROWS))
+    ids = [UUID(bytes=user_id) for user_id in spec.ids_of(numbers)]
+    first_names, second_names = zip(*map(spec.names.get_full_name, numbers), strict=True)
+    try:
+        matches = connection.execute(_COUNT_MATCHING_USERS, [ids, list(first_names), list(second_names)]).fetchone()
+    except psycopg.errors.UndefinedColumn:  # the user has altered the table
+        return False
+    return matches == (len(numbers),)
 
 
 def _read_recorded_fingerprint(connection: psycopg.Connection[Any]) -> str | None:

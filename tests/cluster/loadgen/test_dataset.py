@@ -235,3 +235,31 @@ def test_ctrl_c_cancels_the_scans_that_warm_the_caches(seeded):
         with pytest.raises(KeyboardInterrupt):
             dataset.warm_caches(interrupt_during_the_scan())
         assert fetch_one(primary, waiting) == (0,)
+
+
+def record_other_versions(cluster, format_version=1):
+    """Make the table look as if an installation with other versions of Faker and numpy had seeded it."""
+    fingerprint = f"users 5000, locale ru_RU, seed 11, format {format_version}, faker 24.0.0, numpy 1.26.0"
+    fetch_one(cluster.primary(), "UPDATE labkit_dataset SET spec = %s RETURNING 1", [fingerprint])
+
+
+def test_same_rows_from_other_versions_of_faker_and_numpy_are_kept(seeded):
+    record_other_versions(seeded)
+    assert seeding.find_seeded_users(seeded.primary()).spec.users == SPEC.users
+    assert dataset.seed(seeded, SPEC).already_there
+
+
+@pytest.mark.parametrize(
+    ("format_version", "change"),
+    [
+        (1, "UPDATE users SET first_name = 'Other' WHERE id = md5('11:4000')::uuid"),
+        (1, "ALTER TABLE users RENAME second_name TO surname"),
+        (10, "SELECT"),
+    ],
+)
+def test_other_rows_from_other_versions_are_replaced(seeded, format_version, change):
+    record_other_versions(seeded, format_version)
+    with seeded.primary().connect() as connection:
+        connection.execute(change)
+    assert seeding.find_seeded_users(seeded.primary()) is None
+    assert not dataset.seed(seeded, SPEC).already_there
