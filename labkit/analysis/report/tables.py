@@ -28,7 +28,6 @@ from labkit.analysis.formatting import (
     arm_label,
     build_placeholder_table,
 )
-from labkit.analysis.frames.host_cpu import name_other_programs_in
 from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_DEVIATION_PERCENT
@@ -271,12 +270,11 @@ def utilisation(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     CPU is in cores of the machine that ran the experiment.
     """
     usage = _filter_arms(frames.utilisation(run), arms)
-    labels = _CPU_CONSUMERS | {"others_cores": name_other_programs_in(run)}
     parts = [name for name in _CPU_CONSUMERS if name in usage]
     servers = [name for name in usage.columns if name.endswith("_cores") and name not in _CPU_CONSUMERS]
     columns = {
         **{f"{name.removesuffix('_cores')}, cores": usage[name].map(format_cores) for name in servers},
-        **{f"{labels[name]}, cores": usage[name].map(format_cores) for name in parts},
+        **{f"{_CPU_CONSUMERS[name]}, cores": usage[name].map(format_cores) for name in parts},
         "connections in use": usage["pool_busy"].map(lambda share: format_percent_one_decimal(share, signed=False)),
         "wait, share of latency": usage["wait_share"].map(
             lambda share: format_percent_one_decimal(share, signed=False)

@@ -149,3 +149,4 @@ def test_share_of_other_programs_names_a_hidden_port_forwarder(make_run, is_hidd
         str(run.answer.doubts),
     ):
         assert ("port forwarding" in text) == is_hidden
+    assert "other programs, cores" in labkit.tables.utilisation(run)
