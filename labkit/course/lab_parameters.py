@@ -220,6 +220,9 @@ class _LabThatKills(LabParameters):
         return super().find_conflicts() + provider_metadata.describe_missing_capabilities(self.provider, needs)
 
 
+_CONTROL_LINE = ParameterLine("mode", "also run the other mode")
+
+
 class FailoverLab(_LabThatKills):
     passed_on_if_none = ("vus",)
     report_labels: ClassVar = {
@@ -230,7 +233,7 @@ class FailoverLab(_LabThatKills):
         "lag_s": "seconds of writing after each disconnection",
     }
     setup_parameters = ("provider", "mode")
-    added_parameters: ClassVar = {"control": ParameterLine("mode", "also run the other mode")}
+    added_parameters: ClassVar = {"control": _CONTROL_LINE}
     without_spelling_check = ("control",)
     load_options: ClassVar = {"writes": ("vus",)}
     variables_changed_by_load = ("replicas",)
@@ -241,6 +244,13 @@ class FailoverLab(_LabThatKills):
     vus: int = _load_option("vus", 10, low=1)
     duration_s: float = _load_option("duration_s", 5, low=0)
     lag_s: float = _load_option("duration_s", 0.5, low=0)
+
+    @classmethod
+    def _uses_added_parameter(cls, namespace: Mapping[str, Any], name: str) -> bool:
+        if isinstance(namespace.get(name), bool):
+            return super()._uses_added_parameter(namespace, name)
+        # Without the lab's comment, any other value is the user's own, such as a run, and must not be replaced.
+        return "In" in namespace and notebook_parameters.has_labs_comment(namespace, name, _CONTROL_LINE)
 
 
 class OwnExperimentLab(_LabThatKills):

@@ -211,6 +211,13 @@ def test_only_the_labs_own_line_of_a_newer_parameter_can_stop_the_lab(number, na
         lab.check_variables(run_retyped_cell(number, name, f"[1]  # {line.comment}", keeps_place=keeps_place))
 
 
+@pytest.mark.parametrize("value", ["no", None, {"lost": 0}])
+def test_own_variable_control_keeps_its_value_in_a_notebook_and_in_a_script(value):
+    for variables in (run_retyped_cell(2, "control", repr(value)), {"control": value}):
+        LAB_PARAMETERS[2].check_variables(variables)
+        assert variables["control"] == value
+
+
 def test_retyped_line_is_the_labs_only_in_its_place_and_with_a_usable_value():
     lab = LAB_PARAMETERS[1]
     for keeps_place, shown in ((True, 2), (False, None)):
