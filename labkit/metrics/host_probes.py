@@ -90,8 +90,9 @@ class HostProbe(DescriptiveProbe):
         with self.tolerate_failure("network traffic", _NETWORK_METRICS):
             # All threads share psutil's correction for overflows, which takes two samplers' readings for an overflow.
             network = psutil.net_io_counters(nowrap=False)
-            if network is not None:  # None on a machine without network interfaces
-                values |= {"received_bytes_total": network.bytes_recv, "sent_bytes_total": network.bytes_sent}
+            if network is None:
+                raise OSError("the machine has no network interface")
+            values |= {"received_bytes_total": network.bytes_recv, "sent_bytes_total": network.bytes_sent}
         return [(self.node, metric, float(value)) for metric, value in values.items()]
 
     def _read_memory(self) -> dict[str, float]:
