@@ -44,8 +44,8 @@ assert find_spec("etcd"), "it has no python-etcd"
 print(__version__)
 """
 # Start Patroni with a patched REST API, which uses one thread per request and a timeout. The original has a pool of
-# five threads and no timeout setting, so five idle connections would make the node unresponsive to load balancers, and
-# to the other members during an election.
+# five threads, so five idle connections would make the node unresponsive to load balancers, and to the other members
+# during an election.
 _START_SCRIPT = """
 from socketserver import ThreadingMixIn
 from patroni import __main__, api
