@@ -42,6 +42,7 @@ _CANCEL_TIMEOUT_S = 5.0
 # temporarily needs the same amount again for WAL.
 _BYTES_PER_USER = 450
 _RETAINED_WAL_BYTES = 4 * GIB
+_MIN_MATCHING_SHARE = 0.9  # The owner of a seeded table may have renamed or deleted some users.
 
 _CREATE_SPEC_TABLE = "CREATE TABLE IF NOT EXISTS labkit_dataset (spec text NOT NULL, seeded_at timestamptz NOT NULL)"
 _TABLES = ("users", "labkit_dataset")
@@ -281,8 +282,8 @@ def _copy_rows(connection: psycopg.Connection[Any], spec: DatasetSpec, progress:
 def _is_seeded_with(connection: psycopg.Connection[Any], spec: DatasetSpec) -> bool:
     """Return whether the users table was fully seeded with the rows of `spec`.
 
-    Other versions of Faker and numpy usually generate the same rows. Their table counts if the first users have the
-    names that the search workload expects.
+    Other versions of Faker and numpy usually generate the same rows. Their table counts if nearly all of its first
+    users have the names that the search workload expects.
     """
     recorded = _read_recorded_fingerprint(connection) or ""
     if recorded == spec.fingerprint:
@@ -293,10 +294,10 @@ def _is_seeded_with(connection: psycopg.Connection[Any], spec: DatasetSpec) -> b
     ids = [UUID(bytes=user_id) for user_id in spec.ids_of(numbers)]
     first_names, second_names = zip(*map(spec.names.get_full_name, numbers), strict=True)
     try:
-        matches = connection.execute(_COUNT_MATCHING_USERS, [ids, list(first_names), list(second_names)]).fetchone()
+        matches: int = sql.fetch_row(connection, _COUNT_MATCHING_USERS, [ids, list(first_names), list(second_names)])[0]
     except psycopg.errors.UndefinedColumn:  # the user has altered the table
         return False
-    return matches == (len(numbers),)
+    return matches >= _MIN_MATCHING_SHARE * len(numbers)
 
 
 def _read_recorded_fingerprint(connection: psycopg.Connection[Any]) -> str | None:

@@ -245,14 +245,18 @@ def record_other_versions(cluster, format_version=1):
 
 def test_same_rows_from_other_versions_of_faker_and_numpy_are_kept(seeded):
     record_other_versions(seeded)
-    assert seeding.find_seeded_users(seeded.primary()).spec.users == SPEC.users
-    assert dataset.seed(seeded, SPEC).already_there
+    try:
+        fetch_one(seeded.primary(), "DELETE FROM users WHERE id = md5('11:7')::uuid RETURNING 1")
+        assert seeding.find_seeded_users(seeded.primary()).spec.users == SPEC.users
+        assert dataset.seed(seeded, SPEC).already_there
+    finally:
+        seeding.drop_seeded_tables(seeded)
 
 
 @pytest.mark.parametrize(
     ("format_version", "change"),
     [
-        (1, "UPDATE users SET first_name = 'Other' WHERE id = md5('11:4000')::uuid"),
+        (1, "UPDATE users SET first_name = 'Other' WHERE id < '40000000000000000000000000000000'"),
         (1, "ALTER TABLE users RENAME second_name TO surname"),
         (10, "SELECT"),
     ],
