@@ -211,7 +211,8 @@ def test_cpu_usage_is_unknown_without_host_samples() -> None:
 
 def test_average_cpu_usage_is_weighted_by_duration() -> None:
     one = compute_average_usage([(a_host_cpu(others=0.0, idle=0.5), 1.0), (a_host_cpu(others=0.4, idle=0.1), 3.0)])
-    assert (one.others, one.idle, one.servers) == pytest.approx((0.3, 0.2, {"pg1": 0.8, "pg2": 0.05, "pg3": 0.05}))
+    assert (one.others, one.idle) == pytest.approx((0.3, 0.2))
+    assert one.servers == pytest.approx({"pg1": 0.8, "pg2": 0.05, "pg3": 0.05})
     assert compute_average_usage([(a_host_cpu(), 1.0), (a_host_cpu(others=None), 1.0)]).has_interference is None
 
 
