@@ -13,6 +13,7 @@ from labkit.course import outline
 
 _LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
 _INLINE_CODE = re.compile(r"(?<!`)`([^`\n]+)`(?!`)")
+_HTML_ANCHOR = re.compile(r'^<a name="([\w-]+)"></a>$', re.MULTILINE)
 _README = "README.md"
 
 
@@ -42,7 +43,11 @@ def copy_pages(source: Path) -> list[str]:
             continue
         copy = source / ("index.md" if name == _README else name)
         copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(original, copy)
+        if original.suffix == ".md":
+            # MyST resolves no link to an HTML anchor, such as that of a hand-in's chapter, so make it a MyST target.
+            copy.write_text(_HTML_ANCHOR.sub(r"(\1)=", original.read_text(encoding="utf-8")), encoding="utf-8")
+        else:
+            shutil.copyfile(original, copy)
     return pages[1:]
 
 
