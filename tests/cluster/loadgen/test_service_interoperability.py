@@ -28,10 +28,18 @@ def document(service: RunningService) -> schemathesis.BaseSchema:
     return schemathesis.openapi.from_url(f"{service.url}/openapi.json")
 
 
-@schemathesis.pytest.from_fixture("document").parametrize()
-@hypothesis.settings(max_examples=8, suppress_health_check=list(hypothesis.HealthCheck))
-def test_responses_conform_to_the_openapi_document(case: schemathesis.Case) -> None:
-    case.call_and_validate()
+def test_responses_conform_to_the_openapi_document(document: schemathesis.BaseSchema) -> None:
+    """schemathesis's `from_fixture` would be shorter, but it sets a private attribute that pytest 9.2 lacks."""
+    operations = [result.ok() for result in document.get_all_operations()]
+    assert "/user/search" in [operation.path for operation in operations]
+    for operation in operations:
+
+        @hypothesis.given(hypothesis.strategies.one_of(*map(operation.as_strategy, schemathesis.GenerationMode)))
+        @hypothesis.settings(max_examples=8, deadline=None, suppress_health_check=list(hypothesis.HealthCheck))
+        def check(case: schemathesis.Case) -> None:
+            case.call_and_validate()
+
+        check()
 
 
 @pytest.fixture(scope="module")
