@@ -61,7 +61,7 @@ def join_chapters(chapters: Sequence[Chapter]) -> str:
         # Not the title's own anchor, which GitHub and JupyterLab derive by different rules.
         anchor = f"{CHAPTER_ANCHOR_PREFIX}{number}"
         label = f"{title} ({chapter.name})" if titles.count(title) > 1 else title
-        parts.append(f'<a name="{anchor}"></a>\n')
+        parts.append(f'<a id="{anchor}" name="{anchor}"></a>\n')  # JupyterLab removes `name`.
         if not title:
             label = chapter.name
             parts.append(f"# {escape_markdown(label)}\n")

@@ -13,7 +13,7 @@ from labkit.course import outline
 
 _LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
 _INLINE_CODE = re.compile(r"(?<!`)`([^`\n]+)`(?!`)")
-_HTML_ANCHOR = re.compile(r'^<a name="([\w-]+)"></a>$', re.MULTILINE)
+_HTML_ANCHOR = re.compile(r'^<a id="([\w-]+)"[^>]*></a>$', re.MULTILINE)
 _README = "README.md"
 
 
