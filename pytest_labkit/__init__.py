@@ -122,7 +122,7 @@ def _read_raw_option(config: pytest.Config, name: str) -> object:
     """Return an option of any TOML type. In its native TOML tables, pytest 9 accepts only the one declared type."""
     try:
         return config.getini(name)
-    except TypeError:
+    except (TypeError, pytest.UsageError):  # the latter since pytest 9.2
         assert config.inipath is not None
         document = tomllib.loads(config.inipath.read_text(encoding="utf-8"))
         is_own_file = config.inipath.name in ("pytest.toml", ".pytest.toml")
