@@ -55,7 +55,7 @@ def export(*arguments, exit_code=0):
 
 def follow(page, link):
     name = unquote(link["href"][1:])
-    (target,) = page(id=name) + page("a", attrs={"name": name})
+    (target,) = page(lambda tag: tag.get("id") == name or (tag.name == "a" and tag.get("name") == name))
     return target
 
 
