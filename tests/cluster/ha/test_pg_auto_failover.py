@@ -126,6 +126,23 @@ def test_up_finds_the_running_cluster_and_restarts_nothing(cluster: PgAutoFailov
         found.switchover(found.primary().name)
 
 
+def test_monitor_query_is_retried_after_a_deadlock_but_not_forever(cluster: PgAutoFailoverCluster) -> None:
+    monitor = cluster.monitor
+    with monitor.session() as connection:
+        connection.execute("CREATE SEQUENCE attempts")  # a rollback does not undo nextval
+        connection.execute("""
+            CREATE FUNCTION fail(times int, code text) RETURNS bigint LANGUAGE plpgsql AS $$ BEGIN
+                IF nextval('attempts') <= times THEN RAISE USING ERRCODE = code; END IF;
+                RETURN currval('attempts');
+            END $$""")
+    assert monitor.query_value("SELECT fail(2, 'deadlock_detected')") == 3
+    for code, attempts in [("deadlock_detected", 5), ("division_by_zero", 1)]:
+        monitor.query_value("SELECT setval('attempts', 1, false)")
+        with pytest.raises(ClusterError, match=code):
+            monitor.query_value("SELECT fail(100, %s)", code)
+        assert monitor.query_value("SELECT last_value FROM attempts") == attempts
+
+
 class TestContract(ManagedContract):
     """What every manager guarantees."""
 

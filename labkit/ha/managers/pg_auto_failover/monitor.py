@@ -35,6 +35,7 @@ DATABASE, NODE_USER = "pg_auto_failover", "autoctl_node"
 STARTUP_TIMINGS = {"health_check_period": 500, "startup_grace_period": 60_000}
 """Timings while nodes are joining: frequent health checks, and a grace period that prevents failovers at startup."""
 _READY_TIMEOUT_S = 60.0
+_DEADLOCK_RETRIES = 4
 _NODES_SQL = """
 SELECT nodename AS name, reportedstate::text AS reported, goalstate::text AS goal,
        'pgautofailover_standby_' || nodeid AS slot, reportedtli AS timeline, (reportedlsn - '0/0')::bigint AS lsn,
@@ -134,10 +135,21 @@ class Monitor:
             return cursor.execute(_NODES_SQL).fetchall()
 
     def query_value(self, query: str, *parameters: object) -> Any:
-        """Run a query and return its first value. Raises ClusterError with the monitor's message if the query fails."""
+        """Run a query and return its first value. Raises ClusterError with the monitor's message if the query fails.
+
+        The monitor's functions can deadlock with a node's periodic report. PostgreSQL rolls back the statement that it
+        aborts, so it is safe to retry.
+        """
         with self.session() as connection:
-            row = connection.execute(query, parameters).fetchone()
-            return row[0] if row else None
+
+            def fetch_value() -> Any:
+                row = connection.execute(query, parameters).fetchone()
+                return row[0] if row else None
+
+            for _ in range(_DEADLOCK_RETRIES):
+                with contextlib.suppress(psycopg.errors.DeadlockDetected):
+                    return fetch_value()
+            return fetch_value()
 
     def _connect(self, database: str) -> sql.Connection:
         return psycopg.connect(
