@@ -29,3 +29,4 @@ repos:
         entry: .venv/bin/jupyter nbconvert --log-level=ERROR --clear-output --inplace
         language: system
         types: [jupyter]
+        exclude: ^tests/releases/

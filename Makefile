@@ -77,7 +77,7 @@ help:
 	@echo "make lab      JupyterLab on this machine only, on your copies of the notebooks; prints its address with the token"
 	@echo "make site     lessons, manual and recorded runs as static pages in build/site"
 	@echo "make unit     the tests that need no server"
-	@echo "make test     the fast unit tests, and each capability on real servers, in about four minutes"
+	@echo "make test     the fast unit tests, and each capability on real servers"
 	@echo "make test-more   all other tests; those of a missing program, such as Docker or Patroni, are skipped"
 	@echo "make test-all   both"
 	@echo "make coverage   which lines the tests run, in subprocesses too; writes build/coverage/html   (TESTS=tests/unit: only these)"
@@ -88,7 +88,7 @@ help:
 	@echo "make bench-speed   check labkit's limits on speed, CPU and memory; needs a quiet machine"
 	@echo "make sample NAME=failover   record a small run for data/sample; docs/run_format.md lists them"
 	@echo "make example-report   run labs 1, 2 and 4, and replace their hand-ins in docs/; needs Docker and a quiet machine"
-	@echo "make release NAME=0.4.0   record a release's public interface and sample files for the compatibility tests   (COMMIT=HEAD)"
+	@echo "make release NAME=0.4.0   record a release's public interface, labs and sample files for the compatibility tests   (COMMIT=HEAD)"
 	@echo "make evidence   record the measurements that the manual quotes; takes over an hour, and can be interrupted   (STEPS='envoy matrix': only these)"
 	@echo "make clean    stop the clusters, delete them, .venv and caches; runs in data/runs stay"
 
@@ -183,6 +183,7 @@ evidence: install-dev
 
 release: install-dev
 	PYTHONPATH=tests $(BIN)/python -m releases.record $(NAME) $(COMMIT)
+	$(BIN)/python -m generate
 
 # The disk may be full, so do not repair the environment's paths: PYTHONPATH selects this folder's labkit without them.
 clean: $(if $(REBUILD),$(VENV)/.installed)

@@ -1,4 +1,4 @@
-"""Record a release: `make release NAME=0.3.0` lists its interface, and saves small runs, a cluster and pickles.
+"""Record a release: `make release` lists its interface, and saves its labs, small runs, a cluster and pickles.
 
 Both steps run the code of the release's commit, in a temporary checkout and virtual environment.
 """
@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import click
-from releases import lists, pickling, storing
+from releases import labs, lists, pickling, storing
 from releases.shown import HOME
 
 NOT_KEPT = ("derived", "logs", "latest", ".*")
@@ -81,6 +81,7 @@ def main(name: str, commit: str) -> None:
         try:
             run("storing", place, environment)
             keep(data, made)
+            labs.copy_new_labs(place, made)
             run("pickling", place, environment)
             shutil.move(data / pickling.ARCHIVE, made)
             # The keys of JSON output depend on a run's warnings, so list them for the runs that the tests will use.

@@ -36,7 +36,8 @@ def _read_record(cell: Any) -> CellRecord | None:
 
 def _build_page(cells: list[Any], records: dict[int, CellRecord], lab_cells: LabCells) -> list[PageCell]:
     with_lab_id = {number for number in records if lab_cells.has_id(cells[number - 1].get("id", ""))}
-    of_lab = with_lab_id or {number for number in records if lab_cells.has_code(cells[number - 1].source)}
+    originals = lab_cells.find_original_code(cell.source for cell in cells)
+    of_lab = with_lab_id or {number for number in records if cells[number - 1].source.strip() in originals}
     page = []
     for number, record in records.items():
         cell, is_lab_cell = cells[number - 1], number in of_lab or record.is_parameter_cell

@@ -99,9 +99,9 @@ class _KernelPage:
         """Return a key that the cell keeps when it is rerun, and whether the cell is certainly one of the lab's."""
         if self._has_lab_ids:
             return cell_id, self._lab_cells.has_id(cell_id)
-        if (similar := self._lab_cells.find_similar_cell(code)) is None:
+        if (similar := self._lab_cells.find_similar_cell(code, self._shell.history_manager.input_hist_raw)) is None:
             return code, False
-        if self._first_code.setdefault(similar, code) == code or self._lab_cells.has_code(code):
+        if self._first_code.setdefault(similar, code) == code or code.strip() == similar:
             return similar, True
         # This is an edit or a copy of the lab's cell, so it is unknown whether that cell's outputs remain.
         self._cells.pop(similar, None)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import difflib
 import json
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 from labkit.course import outline
 
-_NUMBERED_ID = re.compile(r"cell-\d+")  # cell-07; saved copies have numbers that the current lab lacks
-_REPLACED_CELLS = Path(__file__).with_name("replaced_cells.json")
-"""The code cells that saved copies still have, but that the current labs have rewritten, by the lab's number."""
+_NUMBERED_ID = re.compile(r"cell-\d+")  # cell-07; a copy from between two releases may have any number
+RELEASED_CELLS_FILE = Path(__file__).with_name("released_cells.json")
+"""The code cells of every released lab. `make generated` writes this file."""
 
 
 class LabCells:
@@ -20,16 +21,30 @@ class LabCells:
     def __init__(self, lab: int) -> None:
         notebook = json.loads(outline.list_lab_notebooks()[lab - 1].read_text(encoding="utf-8"))
         code_cells = [cell for cell in notebook["cells"] if cell["cell_type"] == "code"]
-        code_cells += json.loads(_REPLACED_CELLS.read_text(encoding="utf-8")).get(str(lab), [])
-        self._ids_by_code: dict[str, str] = {"".join(cell["source"]): cell["id"] for cell in code_cells}
+        self._ids = {cell["id"] for cell in code_cells}
+        self._current_code = {"".join(cell["source"]).strip() for cell in code_cells}
+        self._code_by_release: dict[str, set[str]] = {}
+        for cell in json.loads(RELEASED_CELLS_FILE.read_text(encoding="utf-8")):
+            if cell["lab"] == lab:
+                self._ids.update(cell["ids"])
+                for release in cell["releases"]:
+                    self._code_by_release.setdefault(release, set()).add(cell["code"])
 
     def has_id(self, cell_id: str) -> bool:
-        return cell_id in self._ids_by_code.values() or bool(_NUMBERED_ID.fullmatch(cell_id))
+        return cell_id in self._ids or bool(_NUMBERED_ID.fullmatch(cell_id))
 
-    def has_code(self, code: str) -> bool:
-        return code.strip() in self._ids_by_code
+    def find_original_code(self, page: Iterable[str]) -> set[str]:
+        """Return the code of the current lab's cells, and of the version that shares the most cells with `page`.
 
-    def find_similar_cell(self, code: str) -> str | None:
-        """Return the id of the lab's cell that `code` equals or resembles most; None if it resembles none."""
-        matches = [code.strip()] if self.has_code(code) else difflib.get_close_matches(code, self._ids_by_code, n=1)
-        return self._ids_by_code[matches[0]] if matches else None
+        Other versions are left out, because a student's own cell may resemble a cell of theirs.
+        """
+        on_page = {code.strip() for code in page}
+        versions = [self._current_code, *self._code_by_release.values()]
+        return self._current_code | max(versions, key=lambda version: len(version & on_page))
+
+    def find_similar_cell(self, code: str, page: Iterable[str]) -> str | None:
+        """Return the code of the lab's cell that `code` equals or resembles most; None if it resembles none."""
+        originals = self.find_original_code([*page, code])
+        if code.strip() in originals:
+            return code.strip()
+        return next(iter(difflib.get_close_matches(code, originals, n=1)), None)
