@@ -50,17 +50,20 @@ _FILE_BACKENDS = ("agg", "cairo", "pdf", "pgf", "ps", "svg", "template")
 _SERVER_ERRORS = (BadInput, ClusterError, LoadError, psycopg.OperationalError, OSError)
 
 
-def start_lab(number: int) -> LabJob:
+def start_lab(number: int, *, revision: int | None = None) -> LabJob:
     """Check the parameters of a lab, and reserve its cluster until `job.finish()`. The lab's own cell calls this.
 
-        job = labkit.start_lab(1)
+        job = labkit.start_lab(3, revision=1)
 
     The parameters are the caller's global variables. While the cluster is reserved, a second execution of the lab
     fails, or waits for $LABKIT_WAIT_S seconds. If a batch job ends without `job.finish()`, the servers that it started
     are deleted.
 
-    Raises BadInput with all problems of the parameters, and ClusterError if the cluster is in use, or if
-    `cluster_name` names a cluster that no lab has created.
+    `revision` says which parameters this copy of the lab has, so leave it as it is. Copies from labkit 0.11 and earlier
+    pass none.
+
+    Raises BadInput with all problems of the parameters, or if the revision needs a newer labkit. Raises ClusterError
+    if the cluster is in use, or if `cluster_name` names a cluster that no lab has created.
     """
     if number not in LAB_PARAMETERS:
         raise BadInput(f"number: there is no lab {number!r}; the labs are 1 to {len(LAB_PARAMETERS)}")
@@ -71,7 +74,7 @@ def start_lab(number: int) -> LabJob:
         for callback in (_explain_deleted_cluster, scroll_to_error):
             sys.modules["IPython"].get_ipython().events.register("post_run_cell", callback)
     _show_figures_inline()
-    p = LAB_PARAMETERS[number].check_variables(namespace)
+    p = LAB_PARAMETERS[number].check_variables(namespace, revision)
     key = _choose_reserved_name(p)
     if key not in _RESERVATIONS and PROVIDER_DECLARATIONS[key[0]].owns_servers:
         _RESERVATIONS[key] = _Reservation(number, p, *key)
@@ -192,7 +195,6 @@ class _Reservation:
 
     def __init__(self, number: int, p: LabParameters, provider: ProviderName, name: str) -> None:
         self._provider, self._name, self._is_stack, self._guard = provider, name, isinstance(p, OwnStackLab), None
-        self._number = number
         self._owns_servers, self._url = not getattr(p, "project", None), ""
         alternative = "set LABKIT_WAIT_S" + (", or choose another `cluster_name`" if self._owns_servers else "")
         is_batch_job = self._owns_servers and not progress.is_interactive_notebook()
@@ -251,7 +253,7 @@ class _Reservation:
         servers = "example stack" if self._is_stack else "cluster"
         progress.print_to_stderr(
             f"The lab's last cell has deleted its {servers} {self._name}. To start it again, run the cell with "
-            f"`labkit.start_lab({self._number})`, and then the cells between that one and this one."
+            "`labkit.start_lab`, and then the cells between that one and this one."
         )
 
 

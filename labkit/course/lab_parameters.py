@@ -12,7 +12,11 @@ from collections.abc import Mapping, MutableMapping
 from typing import Any, ClassVar, Literal, Self
 from urllib.parse import urlsplit
 
+from pydantic import create_model
+
+from labkit._internal.distribution import __version__
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS, Policy
+from labkit._internal.progress import print_notice
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import OfferedProviderName
@@ -53,9 +57,15 @@ class LabParameters(Parameters):
     """The parameters that a load records unchanged, by the variable that the load's cell assigns."""
     variables_changed_by_load: ClassVar[tuple[str, ...]] = ()
     """The variables with servers whose state after the lab's load is a result of that run."""
-    added_parameters: ClassVar[Mapping[str, ParameterLine | None]] = {}
-    """The parameters that older saved copies of the lab lack. There, the name is a tag or the student's own variable.
+    revision_by_parameter: ClassVar[Mapping[str, int]] = {}
+    """The parameters added after 0.11.0, with the first revision of the lab that has them. Revision 1 has all others.
 
+    Older jobs may use such a name as a tag. So neither a similar name nor a value that the field refuses stops a job.
+    """
+    added_parameters: ClassVar[Mapping[str, ParameterLine | None]] = {}
+    """The parameters that a copy without a revision may lack. There, the name is a tag or the student's own variable.
+
+    This list and `without_spelling_check` are closed: a new parameter goes into `revision_by_parameter`.
     None marks a parameter that takes effect once a student adds it to the parameter cell. One that takes effect even
     without that, as `fail_if` and `openapi_path` do, does not belong here.
     """
@@ -67,11 +77,20 @@ class LabParameters(Parameters):
     cluster_name: str
 
     @classmethod
-    def check_variables(cls, namespace: MutableMapping[str, Any]) -> Self:
+    def get_current_revision(cls) -> int:
+        return max(cls.revision_by_parameter.values(), default=1)
+
+    @classmethod
+    def check_variables(cls, namespace: MutableMapping[str, Any], revision: int | None = None) -> Self:
         """Validate a lab's variables, and replace those that are None or of the wrong type. Raises BadInput."""
+        cls._check_revision(revision)
+        notebook_parameters.set_lab_revision(namespace, revision)
         known = cls._list_names(namespace)
-        names = [*known, *cls.unchecked]
-        problems = notebook_parameters.check_parameter_names(namespace, names, cls.without_spelling_check)
+        possible_tags = [*cls.without_spelling_check, *cls.revision_by_parameter]
+        problems = notebook_parameters.check_parameter_names(namespace, [*known, *cls.unchecked], possible_tags)
+        for name in known:
+            if name in cls.revision_by_parameter and name in namespace:
+                cls._replace_tag_by_default(namespace, name)
         values = cls._select_used_values({name: namespace[name] for name in known if name in namespace})
         try:
             parameters = cls.build(values)
@@ -85,6 +104,29 @@ class LabParameters(Parameters):
             if (value is None and name not in cls.passed_on_if_none) or (value is not None and is_text):
                 namespace[name] = int(parsed) if isinstance(parsed, float) and parsed.is_integer() else parsed
         return parameters
+
+    @classmethod
+    def _check_revision(cls, revision: int | None) -> None:
+        if revision is None:
+            return
+        current = cls.get_current_revision()
+        if type(revision) is not int or not 1 <= revision <= current:
+            raise BadInput(
+                f"revision: labkit {__version__} does not know revision {revision!r} of this lab, and its newest is "
+                f"{current}; upgrade labkit"
+            )
+
+    @classmethod
+    def _replace_tag_by_default(cls, namespace: MutableMapping[str, Any], name: str) -> None:
+        """Give a parameter its default if its field refuses the value. Conflicts with other parameters do not count."""
+        field = cls.model_fields[name]
+        fields: Any = {name: (field.annotation, field)}
+        try:
+            create_model(cls.__name__, __base__=Parameters, **fields).build({name: namespace[name]})
+        except BadInput as error:
+            namespace[name] = field.default
+            problems = "; ".join(error.problems)
+            print_notice(f"{problems}. The value counts as a tag, and `{name} = {field.default!r}` runs.", stderr=True)
 
     @classmethod
     def label_variables(cls, namespace: Mapping[str, Any]) -> dict[str, Any]:
@@ -106,7 +148,10 @@ class LabParameters(Parameters):
     @classmethod
     def _list_names(cls, namespace: Mapping[str, Any]) -> list[str]:
         """List the parameters of this copy of the lab."""
-        absent = [name for name in cls.added_parameters if not cls._uses_added_parameter(namespace, name)]
+        revision = notebook_parameters.get_lab_revision(namespace)
+        absent = [name for name, first in cls.revision_by_parameter.items() if first > (revision or 1)]
+        if revision is None:
+            absent += [name for name in cls.added_parameters if not cls._uses_added_parameter(namespace, name)]
         return [row["name"] for row in cls.table() if row["name"] not in absent]
 
     @classmethod
@@ -129,7 +174,7 @@ class LabParameters(Parameters):
                 return len(error.problems)
             return 0
 
-        older = [row["name"] for row in cls.table() if row["name"] not in cls.added_parameters]
+        older = cls.model_fields.keys() - {*cls.added_parameters, *cls.revision_by_parameter}
         return count_problems(*older, name) > count_problems(*older)
 
     @classmethod

@@ -103,7 +103,7 @@ def test_lab_shows_errors_explains_its_deleted_cluster_and_links_to_sections(bro
         for number in (0, 1, 3):
             lab.run(number)
         lab.start_cell(2)
-        lab.wait_for("deleted its cluster in-jupyterlab. To start it again, run the cell with `labkit.start_lab(5)`")
+        lab.wait_for("deleted its cluster in-jupyterlab. To start it again, run the cell with `labkit.start_lab`")
         for number in (1, 2, 3):
             lab.run(number)
 

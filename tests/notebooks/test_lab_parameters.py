@@ -18,12 +18,12 @@ def read_parameter_cell(number):
 
 
 def check(number, injected, added_lines=""):
-    """Check a lab's parameters after its parameter cell and papermill's cell, and return its variables."""
+    """Check the current lab's parameters after its parameter cell and papermill's cell, and return its variables."""
     cells = [f"{read_parameter_cell(number)}\n{added_lines}", "# Parameters\n"]
     cells[1] += "\n".join(f"{name} = {value!r}" for name, value in injected.items())
     variables = {"In": cells}
     exec("\n".join(cells), variables)
-    LAB_PARAMETERS[number].check_variables(variables)
+    LAB_PARAMETERS[number].check_variables(variables, LAB_PARAMETERS[number].get_current_revision())
     return variables
 
 

@@ -9,7 +9,7 @@ import itertools
 import operator
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -19,6 +19,7 @@ from labkit._internal.progress import print_notice
 from labkit.errors import BadInput
 
 _PAPERMILL_HEADER = "# Parameters"
+_REVISION_VARIABLE = "_labkit_lab_revision"
 _NEAR_MISS_RATIO = 0.8
 _USUAL_TAGS = ("date", "model", "node", "repeat")  # each is one letter away from `rate`, `mode` or `repeats`
 _TAG_PREFIXES = ("build_", "ci_", "commit_", "git_", "job_", "pipeline_")  # `build_url` is no misspelt `url`
@@ -92,6 +93,17 @@ def _is_papermill_cell(source: str) -> bool:
     return source.partition("\n")[0] == _PAPERMILL_HEADER
 
 
+def set_lab_revision(namespace: MutableMapping[str, Any], revision: int | None) -> None:
+    """Record a lab's revision among its variables, from which later cells read its parameters again."""
+    namespace[_REVISION_VARIABLE] = revision
+
+
+def get_lab_revision(namespace: Mapping[str, Any]) -> int | None:
+    """Return the revision that the lab passed to `start_lab`; None for a copy from labkit 0.11 or earlier."""
+    revision: int | None = namespace.get(_REVISION_VARIABLE)
+    return revision
+
+
 def is_declared_by_lab(namespace: Mapping[str, Any], name: str) -> bool:
     """Return whether a lab's own parameter cell has set `name`. Outside a notebook, every variable counts."""
     return bool(_list_declaring_cells(namespace, name)) if "In" in namespace else name in namespace
@@ -126,12 +138,16 @@ def check_parameter_names(namespace: Mapping[str, Any], known: Sequence[str], ad
     """Return a problem for each misspelt parameter of a lab, and warn about other names that the lab does not use.
 
     People pass further names to tag their jobs. Students add parameters of their own to the parameter cell, so a
-    name in that cell is an error only if it has replaced the parameter that it resembles. A name that resembles
+    name in that cell is an error only if it has replaced the parameter that it resembles. A name that is or resembles
     a parameter `added` by a later release is no error, because jobs may already use it as a tag.
     """
     source, injected, _ = _find_parameter_cells(namespace, known)
     cell, problems = _parse_cell_assignments(source), []
     for name in (name for name in {**cell, **injected} if name not in known):
+        if name in added:
+            if name not in cell:
+                print_notice(f"`{name}` is not a parameter of this copy of the lab, which is older.", stderr=True)
+            continue
         candidates = set(known if name in cell else [*known, *cell]).difference(added)
         near = [candidate for candidate in candidates if _is_near_miss(name.lower(), candidate)]
         matches = difflib.get_close_matches(name.lower(), near, n=1, cutoff=0)

@@ -18,7 +18,12 @@ from labkit._internal.secret_masking import SECRET_HTTP_FIELD, SECRET_PARAMETERS
 from labkit.course.own_stack.discovery.openapi import Encoding
 from labkit.errors import BadInput
 from labkit.kit.http_api import ApiRequest, HttpApi, http
-from labkit.kit.parameters.notebook_parameters import ParameterLine, has_labs_comment, is_declared_by_lab
+from labkit.kit.parameters.notebook_parameters import (
+    ParameterLine,
+    get_lab_revision,
+    has_labs_comment,
+    is_declared_by_lab,
+)
 from labkit.loadgen.http_api.templates import convert_to_json_value, format_query
 from labkit.results.key_log import find_field
 
@@ -200,7 +205,7 @@ def uses_search_parameter(namespace: Mapping[str, Any], name: str) -> bool:
 
     A student may add it to an older copy. If its value there is none of labkit's, it is the student's own variable.
     """
-    if has_labs_comment(namespace, name, ADDED_PARAMETERS[name]):
+    if get_lab_revision(namespace) or has_labs_comment(namespace, name, ADDED_PARAMETERS[name]):
         return True
     value = namespace.get(name)
     is_json_text = isinstance(value, str) and value.lstrip().startswith("{")  # as from `papermill -p`
