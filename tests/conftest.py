@@ -28,6 +28,9 @@ pytest_plugins = [
     "fixtures.direct_path",
     "fixtures.each_provider",
     "fixtures.failed_readings",
+    "fixtures.hand_ins",  # for its assertions
+    "fixtures.papermill_jobs",
+    "fixtures.homework",
     "fixtures.http_servers",
     "fixtures.http_service",
     "fixtures.lab_container",

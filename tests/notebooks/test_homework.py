@@ -2,45 +2,21 @@
 
 import os
 import re
-import shlex
 import subprocess
-import sys
-from pathlib import Path
 
 import nbformat
 import pytest
-from fixtures import kernel_sockets
 from fixtures.command_line import HANG_DEADLINE_S
 from fixtures.hand_ins import render_hand_in, run_hand_in
+from fixtures.homework import BIN, PROJECT, run_make, shares_homework, shares_variants
 from fixtures.optional_programs import needs
 
 from labkit.cli.jupyter_lab import populate_work_folder
 from labkit.course import outline
 
-PROJECT = Path(__file__).parents[2]
-BIN = Path(sys.executable).parent
 EXECUTED_LABS = ("lab1.ipynb", "lab2.ipynb")
 
-pytestmark = [pytest.mark.timeout(HANG_DEADLINE_S + 300), pytest.mark.xdist_group("homework")]
-
-
-def run_make(folder, *arguments):
-    command = ["make", "--old-file=install", "-f", PROJECT / "Makefile", *arguments]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=HANG_DEADLINE_S, check=False)
-    assert done.returncode == 0, done.stderr[-4000:]
-    return done.stdout
-
-
-@pytest.fixture(scope="module")
-def build(lab_data, tmp_path_factory):
-    """Run a small `make homework` outside the checkout, and return its folder `build`."""
-    del lab_data
-    folder = tmp_path_factory.mktemp("homework")
-    (folder / "notebooks").symlink_to(PROJECT / "notebooks")
-    (folder / "bin").symlink_to(BIN)
-    papermill = shlex.join([sys.executable, kernel_sockets.__file__])
-    run_make(folder, "homework", "BIN=bin", f"PAPERMILL={papermill}", "USERS=5000", "VUS=20", "DURATION=2")
-    return folder / "build"
+pytestmark = pytest.mark.timeout(HANG_DEADLINE_S + 300)
 
 
 def test_lab_2_gets_only_the_provider_and_the_duration(tmp_path):
@@ -51,36 +27,51 @@ def test_lab_2_gets_only_the_provider_and_the_duration(tmp_path):
     assert first == second | {"users": "900", "vus": "30", "processes": "2"}
 
 
-def test_document_begins_with_both_findings(build):
-    page = render_hand_in(build / "homework.html")
+@pytest.mark.quick
+@shares_homework
+def test_document_begins_with_both_findings(homework):
+    page = render_hand_in(homework / "homework.html")
     sentences = [item.text.removeprefix(item.a.text) for item in page.ul("li")]
     assert len(sentences) == 2
     assert sentences == [section.strong.text for section in page("section")]
 
 
-def test_document_describes_the_set_up_without_a_password(build):
-    text = render_hand_in(build / "homework.html").section.text
+@pytest.mark.quick
+@shares_homework
+def test_document_describes_the_set_up_without_a_password(homework):
+    text = render_hand_in(homework / "homework.html").section.text
     assert "labkit_replication True True False" in " ".join(text.split())
     assert "host replication labkit_replication samehost scram-sha-256" in text
     assert re.search(r"user=labkit_replication .*host=127\.0\.0\.1 .*application_name=pg2", text)
     assert all(path in text for path in ("/user/get/{id}", "/user/search"))
-    assert not any("password=" in (build / name).read_text() for name in EXECUTED_LABS)
+    assert not any("password=" in (homework / name).read_text() for name in EXECUTED_LABS)
 
 
 @needs("chromium")
-def test_pdf_has_at_most_16_pages(build):
-    result = run_hand_in(*(build / name for name in EXECUTED_LABS), "-o", build / "homework.pdf")
+@pytest.mark.parametrize(
+    "executions",
+    [
+        pytest.param(("homework_lab_1", "homework_lab_2"), marks=[pytest.mark.before_release, shares_homework]),
+        pytest.param(("lab_1_in_docker", "asynchronous_lab_2"), marks=[needs("docker"), shares_variants]),
+    ],
+    ids=["homework", "variants"],
+)
+def test_pdf_has_at_most_16_pages(request, tmp_path, executions):
+    notebooks = [request.getfixturevalue(name) / "out.ipynb" for name in executions]
+    result = run_hand_in(*notebooks, "-o", tmp_path / "homework.pdf")
     assert result.exit_code == 0, result.output
-    assert 2 <= len(re.findall(rb"/Type /Page\b", (build / "homework.pdf").read_bytes())) <= 16
+    assert 2 <= len(re.findall(rb"/Type /Page\b", (tmp_path / "homework.pdf").read_bytes())) <= 16
 
 
-def test_printed_command_exports_the_students_copies(build, tmp_path):
+@pytest.mark.quick
+@shares_homework
+def test_printed_command_exports_the_students_copies(homework, tmp_path):
     populate_work_folder(tmp_path)
     copies = [tmp_path / "my_notebooks/labs" / name for name in outline.LABS[:2]]
     (command,) = re.findall(r"(?m)^!labkit hand-in .*", nbformat.read(copies[1], as_version=4).cells[-1].source)
     assert command in (PROJECT / "docs/homework.md").read_text().splitlines()
     for name, copy in zip(EXECUTED_LABS, copies, strict=True):
-        notebook = nbformat.read(build / name, as_version=4)
+        notebook = nbformat.read(homework / name, as_version=4)
         for cell in notebook.cells:
             if "answer" in cell.metadata.get("tags", []):
                 cell.source = "Мой ответ."

@@ -1,4 +1,4 @@
-"""The labs through the papermill command, on embedded servers and in Docker.
+"""The conventions of all labs, and labs 3 to 5 through the papermill command. Labs 1 and 2 have their own files.
 
 Lab 3 consists of the kit's programs, which tests/cluster/kit/test_loads_on_each_provider.py runs in Docker.
 """
@@ -8,73 +8,25 @@ import itertools
 import os
 import re
 import subprocess
-import sys
 
 import nbformat
 import pytest
-from fixtures import cheap_logins
 from fixtures.command_line import HANG_DEADLINE_S
 from fixtures.compose_stacks import UNPUBLISHED, running
-from fixtures.hand_ins import check_hand_in, render_on_github
+from fixtures.hand_ins import check_hand_in, render_on_github, split_report
 from fixtures.html_exports import images_in_exports
-from fixtures.kernel_sockets import list_papermill_arguments
 from fixtures.optional_programs import needs
-from releases import saving
+from fixtures.papermill_jobs import run_checked_job, run_lab
 
 import labkit
-from labkit._internal.number_formatting import format_number, format_relative_change
+from labkit._internal.number_formatting import format_number
 from labkit.clusters.system import local_ports
 from labkit.course import outline
-from labkit.course.hand_in.outdated import describe_outdated_cells
 from labkit.course.own_stack.discovery.backend_api import API_PARAMETERS
 
-READ_REPLICAS, FAILOVER, OWN_EXPERIMENT, OWN_STACK, BY_HAND = outline.list_lab_notebooks()
+*_, OWN_STACK, BY_HAND = outline.list_lab_notebooks()
 
 pytestmark = pytest.mark.timeout(HANG_DEADLINE_S + 300)
-
-
-def run_with_papermill(notebook, checks, folder, **parameters):
-    """Run a notebook with cheap logins and an extra cell of assertions, and return the executed notebook."""
-    given, executed = folder / "in.ipynb", folder / "out.ipynb"
-    first, last = (
-        nbformat.v4.new_code_cell(code, metadata={"tags": ["instructions"]})
-        for code in (cheap_logins.build_prelude(), checks)
-    )
-    notebook.cells = [first, *notebook.cells, last]
-    nbformat.write(notebook, given)
-    parameters |= {"fail_if": "invalid"}
-    options = [str(word) for pair in parameters.items() for word in ("-p", *pair)]
-    command = [sys.executable, *list_papermill_arguments(), given, executed, "--no-progress-bar", *options]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_DEADLINE_S, check=False)
-    assert done.returncode == 0, done.stderr[-4000:]
-    results = labkit.collect(folder).query("notebook == 'out.ipynb'")
-    assert results["valid"].all(), results["problem"]
-    assert saving.find_parquet_errors({"collect": results}) == {}
-    assert not results.query("measure == 'requests/s'").duplicated("series").any(), results["series"]
-    notebook = nbformat.read(executed, as_version=4)
-    assert describe_outdated_cells(notebook.cells) == ""
-    assert "out of date" not in nbformat.writes(notebook)
-    return notebook
-
-
-@pytest.fixture
-def execute(lab_data, provider, tmp_path):
-    """Return a function that runs a lab with an extra cell of assertions and returns the number of figures."""
-    del lab_data
-    names = []
-
-    def run(lab, checks, **parameters):
-        notebook = nbformat.read(lab, as_version=4)
-        names.append(re.search(r'cluster_name = "([\w-]+)"', "".join(cell.source for cell in notebook.cells))[1])
-        notebook = run_with_papermill(notebook, checks, tmp_path, provider=provider, **parameters)
-        # The HTML exports depend on neither the provider nor the mode. Lab 1's are slow, so `make test` skips them.
-        if provider != ("docker" if lab == READ_REPLICAS else "embedded") or parameters.get("mode") == "async":
-            return sum("image/png" in out.get("data", {}) for cell in notebook.cells for out in cell.get("outputs", []))
-        return images_in_exports(notebook)
-
-    yield run
-    for name in names:
-        labkit.down(name, provider=provider, purge=True)
 
 
 @pytest.mark.quick
@@ -101,111 +53,8 @@ def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     assert not [cell for cell in notebook.cells if "Hint:" in cell.source and "`labkit." in cell.source]
 
 
-@pytest.mark.parametrize(
-    "provider",
-    [
-        pytest.param("embedded", marks=pytest.mark.quick),
-        pytest.param("docker", marks=needs("docker")),
-    ],
-)
-@pytest.mark.xdist_group("lab-1")
-def test_lab_1_moves_the_load_to_the_replicas(execute, provider, tmp_path):
-    duration_s = 8 if provider == "docker" else 3  # a CPU figure needs two readings, and a busy Docker sends few
-    checks = f"""
-results = pd.concat(run.table() for run in runs.values())
-assert len(results) == 4 and (results.requests_per_s > 0).all() and (results.errors == 0).all(), results
-recorded = runs["get-user"].parameters
-assert [recorded[name] for name in ("users", "vus", "duration_s")] == [5000, 20, {duration_s}]
-for run in runs.values():
-    cpu = labkit.frames.side_by_side(run).query("metric == 'cpu_percent'").set_index("node")
-    assert cpu["primary only"].idxmax() == cpu["replicas"].idxmin() == "pg1", cpu
-assert original.loc["get-user", "change, %"].round(1) == -6.6
-assert len(comparisons) == (3 if sys.platform == "linux" or provider == "docker" else 2)
-"""
-    figures = execute(READ_REPLICAS, checks, users=5000, vus=20, connections=4, duration_s=duration_s, turns_s=1)
-    plain, collected = labkit.collect(tmp_path), labkit.collect(tmp_path, resources=True)
-    assert set(plain["measure"].dropna()) == {"requests/s", "p50, ms", "p99, ms"}
-    assert len(collected.query("node == '' and measure != 'errors'")) == len(plain)
-    values = collected.pivot(index="series", columns="measure", values="value")
-    alone, moved = values.loc["get-user, primary only, pg1"], values.loc["get-user, replicas, pg1"]
-    assert (alone["connections"], moved["connections"]) == (4, 0)
-    assert alone["CPU, % of a core"] > moved["CPU, % of a core"]
-    assert values.loc["get-user, replicas", "errors"] == 0
-    assert figures == (7 if plain["series"].str.contains("CPU each").any() else 6)
-    finding, conditions, evidence = split_report(check_hand_in(tmp_path / "out.ipynb", figures))
-    assert all(fact in conditions for fact in ("| 5,000 |", "| 20 |", provider, "PostgreSQL 1", labkit.__version__))
-    assert not re.search(r"\btargets?\b|called slight", conditions + evidence)
-    for workload in ("get-user", "search-users"):
-        before, after = (values.loc[f"{workload}, {arm}", "requests/s"] for arm in ("primary only", "replicas"))
-        change = format_relative_change(after / before - 1)
-        assert f"{workload}, replicas {format_number(after)}" in finding
-        assert re.search(rf"{workload}, primary only (over )?[\d.]+ % busy", finding)  # the bars' alternative text
-        assert values.loc[f"{workload}, one user", "p50, ms"] > 0
-        assert f"| per second | {format_number(before)} | {format_number(after)} | {change}" in evidence
-
-
-def split_report(report):
-    """Return a hand-in's finding, its table of conditions and the rest, and check that they come in this order."""
-    _, finding, conditions, evidence = report.replace("\xa0", " ").split("\n## ", 3)
-    assert (finding.splitlines()[0], conditions.splitlines()[0]) == ("Finding", "What ran")
-    assert not re.search(r"\bnan\b|\{'|^\| 0 \||Double-click|Prediction", report, re.MULTILINE)
-    return finding, conditions, evidence
-
-
-@pytest.mark.parametrize(
-    ("mode", "loses", "provider"),
-    [
-        pytest.param("ANY 1", False, "embedded", marks=pytest.mark.quick),
-        ("async", True, "embedded"),
-        pytest.param("ANY 1", False, "docker", marks=[needs("docker"), pytest.mark.before_release]),
-    ],
-)
-def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, tmp_path, monkeypatch, mode, loses, provider):
-    checks = f"assert audit.acknowledged > 0 and (audit.lost > 0) == {loses}, audit"
-    checks += "\nassert writes.run.parameters['vus'] == 3"
-    checks += "\nassert positions.received_bytes[replicas[0].name] < positions.received_bytes.max(), positions"
-    checks += "\nassert list(labkit.frames.faults(writes.run).what) == ['disconnect pg2', 'disconnect pg3', 'kill pg1']"
-    other_mode = "FIRST 1" if mode == "async" else "async"
-    checks += f"""
-from labkit.course import kill_finding
-described = job.describe_kill(writes.run, {other_mode!r})
-assert sum("Without a replica" in sentence for sentence in described) == 1, described
-assert described == job.describe_kill(writes.run, mode)
-cited = kill_finding.cite_other_mode(cluster_name, {other_mode!r})
-assert f"{{audit.lost:,}} of {{audit.acknowledged:,}} acknowledged rows" in cited, cited
-assert list(labkit.frames.faults(control_kill.run).what) == list(labkit.frames.faults(writes.run).what)
-assert control_kill.run.parameters["vus"] == 3
-assert control_kill.run.path.name < writes.run.path.name
-"""
-    if (mode, provider) == ("async", "embedded"):
-        monkeypatch.setenv("MPLBACKEND", "Agg")  # as in many batch jobs
-    assert execute(FAILOVER, checks, mode=mode, vus=3, duration_s=1, lag_s=1) == 1
-    (lost,) = labkit.collect(tmp_path).query("measure == 'lost rows'").itertuples()
-    assert (lost.value > 0, lost.mode, lost.series) == (loses, mode, "insert, promoted node")
-    finding, conditions, evidence = split_report(check_hand_in(tmp_path / "out.ipynb", 1))
-    assert lost.control
-    assert labkit.collect(tmp_path)["run"].nunique() == 1
-    page = render_on_github(finding)
-    by_hand, control = ([cell.text for cell in row("td")] for row in page.tbody("tr"))
-    quorum, asynchronous = (control, by_hand) if loses else (by_hand, control)
-    assert by_hand[3] == f"{lost.value:,.0f}"
-    assert quorum[1].startswith("ANY 1 (")
-    assert quorum[3:] == ["0", "stopped"]
-    assert "0" not in (quorum[2], asynchronous[3])
-    assert asynchronous[4] == "went on"
-    assert re.findall(r"([\d,]+) of ([\d,]+)", page.strong.text) == [(row[3], row[2]) for row in (by_hand, control)]
-    assert "disconnected" in page.strong.text
-    assert "separate run" not in finding
-    assert ("commits went on" if mode == "async" else "commits stopped") in finding
-    assert mode in conditions
-    standby_names = "" if mode == "async" else f"{mode} (pg1, pg2, pg3)"
-    assert f"SET synchronous_standby_names = '{standby_names}';" in evidence
-    assert "SELECT pg_promote();" in evidence
-    assert "password" not in evidence
-
-
-@pytest.mark.parametrize("provider", ["embedded"])
-def test_lab_3_measures_index_speedup_fault_and_added_latency(execute, tmp_path):
+@pytest.mark.usefixtures("lab_data")
+def test_lab_3_measures_index_speedup_fault_and_added_latency(tmp_path):
     checks = """
 assert searches.requests_per_s["with index"] > searches.requests_per_s["without"], searches
 assert orders.table().errors.sum() == 0
@@ -213,7 +62,8 @@ assert [orders.parameters[name] for name in ("vus", "duration_s")] == [4, 1]
 assert labkit.frames.faults(reads.run).what.tolist() == [f"kill {victim.name}"]
 assert latency.p50_ms[25] >= 50, latency
 """
-    assert execute(OWN_EXPERIMENT, checks, users=50_000, vus=4, duration_s=1) == 4
+    executed = run_lab(3, checks, tmp_path, provider="embedded", users=50_000, vus=4, duration_s=1)
+    assert images_in_exports(executed) == 4
     report = check_hand_in(tmp_path / "out.ipynb", 4)
     assert "has not yet flushed" in report
     if labkit.collect(tmp_path)["disturbed"].any():
@@ -243,7 +93,7 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
     (port,) = local_ports.find_free_ports(1, 0, ["backend"])
     sizes = {"vus": 20, "duration_s": 7, "writers": 3, "write_s": 1}  # a CPU figure needs two readings of Docker
     try:
-        executed = run_with_papermill(notebook, checks, tmp_path, url=f"http://127.0.0.1:{port}", **sizes)
+        executed = run_checked_job(notebook, checks, tmp_path, url=f"http://127.0.0.1:{port}", **sizes)
         for kind in (["ps", "--all"], ["volume", "ls"]):
             left = ["docker", *kind, "--quiet", "--filter", f"label=com.docker.compose.project={project}"]
             assert not subprocess.check_output(left)
@@ -346,7 +196,7 @@ assert labkit.StackLab(project, url, mode, allow_undo=False, example="").tabulat
 """
     with running(UNPUBLISHED, tmp_path / "stack", backend=True) as project:
         own = {"project": project.name, "check_reads": False, "move_reads_back": f"echo >>{tmp_path}/moves"}
-        run_with_papermill(notebook, checks, tmp_path, move_reads=":", vus=2, duration_s=3, writers=2, write_s=1, **own)
+        run_checked_job(notebook, checks, tmp_path, move_reads=":", vus=2, duration_s=3, writers=2, write_s=1, **own)
     report = check_hand_in(tmp_path / "out.ipynb", 4)
     assert "its rows came back" in report
     assert "Warning: the wrong nodes served" in report
@@ -364,7 +214,7 @@ assert notes.last_id[0] > conflicting_id
 assert recovered == 7
 """
     try:
-        executed = run_with_papermill(nbformat.read(BY_HAND, as_version=4), checks, tmp_path, duration_s=2, orders=7)
+        executed = run_checked_job(nbformat.read(BY_HAND, as_version=4), checks, tmp_path, duration_s=2, orders=7)
     finally:
         labkit.down("lab-by-hand", purge=True)
     assert images_in_exports(executed) == 2
