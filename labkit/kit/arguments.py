@@ -9,13 +9,12 @@ import re
 import secrets
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import Executor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from pydantic import Field
 
 from labkit._internal import names
-from labkit._internal.error_text import escape_control_characters
 from labkit._internal.names import INSERT, LOAD_TEST, Policy
 from labkit.clusters import connection_reuse, slow_logins, subscriptions
 from labkit.clusters.cluster import Cluster
@@ -37,7 +36,7 @@ from labkit.kit.parameters.offered_load import OfferedLoadParameters
 from labkit.kit.sample_argument import validate_sampled_queries
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.spec import LoadSpec, MultiHostClientSpec, Target
-from labkit.loadgen.http_api.workload import ApiWorkload
+from labkit.loadgen.http_api.workload import ApiWorkload, mask_secrets_of_requests
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
 from labkit.loadgen.workloads import READ_WORKLOADS
@@ -57,15 +56,19 @@ _SEVERAL_WORKLOADS = (
     "workload: only HTTP requests can be mixed in a list; to run two workloads at once, start one with "
     "`labkit.background_load`, and call `labkit.load_test` inside its with-block"
 )
+_DICT_IN_BACKGROUND = (
+    "workload: a background load takes one workload, such as an HTTP request or a list of them; "
+    "to compare the backends of a dict, pass it to `labkit.load_test`"
+)
 _FROM_ARGUMENTS = ("provider", "cluster", "replicas", "users", "workload", "on")
 
 WorkloadArgument = str | os.PathLike[str] | ApiRequest | Sequence[ApiRequest]
+WorkloadOrBackends = WorkloadArgument | Mapping[str, ApiRequest | Sequence[ApiRequest]]
 NodeSelection = str | Node | Sequence[str | Node]
 Targets = NodeSelection | Mapping[str, NodeSelection]
 
 _ROLE_DESCRIPTIONS = {"primary": "the primary", "replica": "a replica", "subscriber": "a subscriber"}
 _NODE_GROUPS = {"primary": names.PRIMARY_ONLY, "replicas": names.REPLICAS, "all": names.ALL_NODES}
-_MAX_NAME_LENGTH = 40
 _FOREVER_S = 1e9
 
 
@@ -138,7 +141,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
 class HttpLoadTestOptions(LoadTestOptions):
     """The options of a load test on an HTTP API. Its connections go to the backend, not to PostgreSQL."""
 
-    url: str = param("", "the scheme, host and port of the API")
+    url: str = param("", "the scheme, host and port of the API, or of each arm's API")
     connections: int = param(1, "HTTP connections", low=1, high=100_000)
 
     @functools.cached_property
@@ -146,7 +149,9 @@ class HttpLoadTestOptions(LoadTestOptions):
         return None
 
     def as_dict(self) -> dict[str, Any]:
-        unused = ("users", *http_arguments.SQL_ONLY_OPTIONS)
+        unused = ["users", *http_arguments.SQL_ONLY_OPTIONS]
+        if self.on == names.API:
+            unused += http_arguments.COMPARISON_OPTIONS
         return {name: value for name, value in super().as_dict().items() if name not in unused}
 
     def list_generator_limits(self) -> list[int]:
@@ -177,14 +182,14 @@ class ValidatedLoadTest:
     executor: Executor | None
     label: str
     note: str
-    api_workload: ApiWorkload | None = None
+    api_arms: Mapping[str, ApiWorkload] = field(default_factory=dict)
     sampled_queries: Sequence[SampledQuery] = ()
     live: bool = True
     unresponsive_nodes: Collection[str] = ()
 
     def mask_secrets(self, log: str) -> str:
         """Mask the secrets of the HTTP requests in a server's log, which quotes the backend's failed statements."""
-        return self.api_workload.mask_secrets(log) if self.api_workload else log
+        return mask_secrets_of_requests(log, [each for arm in self.api_arms.values() for each in arm.requests])
 
 
 @dataclass(frozen=True)
@@ -221,7 +226,7 @@ class ApiTarget(ServingNodes):
 
 def validate_load_test(
     cluster: Cluster,
-    workload: WorkloadArgument,
+    workload: WorkloadOrBackends,
     on: Targets,
     arguments: Mapping[str, Any],
     *,
@@ -230,6 +235,8 @@ def validate_load_test(
     """Check all arguments against each other and against the servers. Raises BadInput with every problem."""
     if not isinstance(cluster, Cluster):
         raise BadInput(f"cluster: {cluster!r:.60} is not a cluster; `labkit.up()` returns one")
+    if in_background and isinstance(workload, Mapping):
+        raise BadInput(_DICT_IN_BACKGROUND)
     with connection_reuse.reuse_connections(), slow_logins.wait_for_slow_logins(cluster):
         roles = {**cluster.roles(), **subscriptions.query_kinds(cluster.nodes)}
         request = _validate_arguments(cluster, roles, workload, on, arguments, in_background=in_background)
@@ -239,7 +246,7 @@ def validate_load_test(
 def _validate_arguments(
     cluster: Cluster,
     roles: Mapping[str, str | None],
-    workload: WorkloadArgument,
+    workload: WorkloadOrBackends,
     on: Targets,
     arguments: Mapping[str, Any],
     *,
@@ -252,12 +259,12 @@ def _validate_arguments(
     values = _select_known_options(given, problems)
     problems += run_labels.validate_label_and_note(label, note) + validate_live(live)
     queries = validate_sampled_queries(cluster, sample, problems)
-    api = http_arguments.build_api_workload(workload) if http_arguments.is_http_workload(workload) else None
+    api = http_arguments.build_api_arms(workload)
     if api:
         problems += http_arguments.list_http_problems(api, on, given, executor)
         values = {name: value for name, value in values.items() if name not in http_arguments.SQL_ONLY_OPTIONS}
-        values |= {"workload": names.API, "url": api.origin.url}
-        targets = {names.API: [node for node in cluster.member_nodes if roles[node.name]]}
+        values |= {"workload": names.API, "url": ", ".join(each.origin.url for each in api.values())}
+        targets = {arm: [node for node in cluster.member_nodes if roles[node.name]] for arm in api}
     else:
         values |= _convert_workload_to_options(workload, problems)
         targets = _resolve_targets(cluster, roles, on, problems)
@@ -273,16 +280,25 @@ def _validate_arguments(
         raise BadInput(problems, subject="arguments")
     if api:
         connections = options.connections if "connections" in given else http_arguments.choose_connection_count(options)
-        options = options.model_copy(update={"workload": api.name, "connections": connections})
-        target = ApiTarget(targets[names.API], connections, url=api.origin.url)
-        arm = Arm(names.API, primary=True, replicas="all")
-        return ValidatedLoadTest(cluster, options, {arm: target}, None, executor, label, note, api, queries, live)
+        options = options.model_copy(update={"workload": next(iter(api.values())).name, "connections": connections})
+        return ValidatedLoadTest(
+            cluster,
+            options,
+            _build_api_targets(api, targets, connections),
+            None,
+            executor,
+            label,
+            note,
+            api,
+            queries,
+            live,
+        )
     options = _fit_connections(cluster, options, on, targets, is_default="connections" not in given)
     serving = _build_arms(cluster, roles, targets, options, follows_failover=in_background and on == "primary")
     check_connection_counts(options, serving)
     query_nodes = [query.node or cluster.primary() for query in queries]
     check_sampled_query_connections(options, serving, query_nodes, interleaved=options.interleaves_arms)
-    return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, None, queries, live)
+    return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, {}, queries, live)
 
 
 def _select_known_options(given: Mapping[str, Any], problems: list[str]) -> dict[str, Any]:
@@ -357,6 +373,15 @@ def _build_arms(
     return serving
 
 
+def _build_api_targets(
+    arms: Mapping[str, ApiWorkload], nodes: Mapping[str, list[Node]], connections: int
+) -> dict[Arm, ServingNodes]:
+    return {
+        Arm(name, primary=True, replicas="all"): ApiTarget(nodes[name], connections, url=workload.origin.url)
+        for name, workload in arms.items()
+    }
+
+
 def choose_random_seed() -> int:
     """Return a new seed, so that a load neither reads the rows that the last one cached nor repeats its keys."""
     return secrets.randbelow(2**31)  # independent of the caller's `random.seed`
@@ -405,22 +430,16 @@ def _resolve_targets(
     if isinstance(on, Mapping) and not on:
         problems.append("on: the dict names no target")
     for name, selection in on.items() if isinstance(on, Mapping) else [(None, on)]:
-        is_name = (
-            isinstance(name, str)
-            and 0 < len(name.strip()) <= _MAX_NAME_LENGTH
-            and escape_control_characters(name, "") == name
-        )
-        if isinstance(on, Mapping) and not is_name:
-            problems.append(
-                f"on: {name!r:.60} is not a target name; use a string of 1 to {_MAX_NAME_LENGTH} characters"
-            )
+        name_problems = http_arguments.list_arm_name_problems("on", name)
+        if isinstance(on, Mapping):
+            problems += name_problems
         try:
             nodes = _resolve_nodes(cluster, roles, selection)
         except BadInput as error:
             problems += [f"on: {problem}" for problem in error.problems]
         else:
             group = _NODE_GROUPS.get(selection) if isinstance(selection, str) else None
-            targets[str(name) if is_name else group or "+".join(node.name for node in nodes)] = nodes
+            targets[str(name) if not name_problems else group or "+".join(node.name for node in nodes)] = nodes
     return targets
 
 

@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from labkit._internal.error_text import escape_control_characters
+from labkit._internal.names import API
 from labkit.errors import BadInput
 from labkit.kit.http_api import ApiRequest, HttpApi
 from labkit.kit.parameters.offered_load import OfferedLoadParameters
 from labkit.loadgen.http_api.workload import MAX_REQUEST_NAMES, ApiWorkload
 
-SQL_ONLY_OPTIONS = (
-    *("policy", "hit_ratio", "define", "setup", "rows_per_tx", "payload_bytes"),
-    *("comparison", "turns_s"),
+SQL_ONLY_OPTIONS = ("policy", "hit_ratio", "define", "setup", "rows_per_tx", "payload_bytes")
+COMPARISON_OPTIONS = ("comparison", "turns_s")
+_EXPECTED_REQUESTS = 'expected a request such as api.get("/user/get/{id}", users), or a list of requests'
+_EXPECTED_ARMS = (
+    'workload: a dict compares HTTP backends, as in {"old": old.get(path), "new": new.get(path)}; '
+    'to compare nodes, pass one workload and a dict as `on`, such as on={"primary": "primary", "replicas": "replicas"}'
 )
 _OPEN_LOOP_CONNECTIONS = (32, 1000)
 _MAX_WORKLOAD_NAME_LENGTH = 60
+_MAX_ARM_NAME_LENGTH = 40
 
 
 def is_http_workload(workload: object) -> bool:
@@ -26,40 +33,83 @@ def is_http_workload(workload: object) -> bool:
     return any(isinstance(item, ApiRequest | HttpApi) for item in items)
 
 
-def build_api_workload(workload: object) -> ApiWorkload:
-    """Combine a request, or a list of requests, into a workload. Raises BadInput."""
+def build_api_arms(workload: object) -> dict[str, ApiWorkload]:
+    """Return the requests of each arm, all under one workload name; empty for SQL. Raises BadInput."""
+    if not isinstance(workload, Mapping):
+        return {API: build_api_workload(workload)} if is_http_workload(workload) else {}
+    if not any(map(is_http_workload, workload.values())):
+        raise BadInput(_EXPECTED_ARMS)
+    arms, problems = {}, []
+    for arm, requests in workload.items():
+        problems += list_arm_name_problems("workload", arm)
+        try:
+            arms[arm] = build_api_workload(requests, f"workload[{arm!r:.60}]")
+        except BadInput as error:
+            problems += error.problems
+    if problems:
+        raise BadInput(problems, subject="arguments")
+    name = _join_names(list(dict.fromkeys(each.name for each in arms.values())), "or")
+    has_mix = any(len(each.requests) > 1 for each in arms.values())
+    return {arm: dataclasses.replace(each, name=name, records_names=has_mix) for arm, each in arms.items()}
+
+
+def list_arm_name_problems(argument: str, name: object) -> list[str]:
+    """List the problem of a dict's key that cannot name an arm, if any."""
+    is_text = isinstance(name, str) and escape_control_characters(name, "") == name
+    if is_text and 0 < len(str(name).strip()) <= _MAX_ARM_NAME_LENGTH:
+        return []
+    return [f"{argument}: {name!r:.60} is not a target name; use a string of 1 to {_MAX_ARM_NAME_LENGTH} characters"]
+
+
+def build_api_workload(workload: object, argument: str = "workload") -> ApiWorkload:
+    """Combine a request, or a list of requests, into a workload. Raises BadInput, which names `argument`."""
     requests: Sequence[Any] = workload if isinstance(workload, list | tuple) else [workload]
-    if not all(isinstance(request, ApiRequest) for request in requests):
-        raise BadInput('workload: expected a request such as api.get("/user/get/{id}", users), or a list of requests')
+    if not requests or not all(isinstance(request, ApiRequest) for request in requests):
+        raise BadInput(f"{argument}: {_EXPECTED_REQUESTS}")
     names = Counter(request.name for request in requests)
     problems = [
-        f"workload: {count} requests are named {name!r}; give each its own `name`, or use one with a `weight`"
+        f"{argument}: {count} requests are named {name!r}; give each its own `name`, or use one with a `weight`"
         for name, count in names.items()
         if count > 1
     ]
     if len(names) > MAX_REQUEST_NAMES:
-        problems.append(f"workload: a load has at most {MAX_REQUEST_NAMES} different requests")
+        problems.append(f"{argument}: a load has at most {MAX_REQUEST_NAMES} different requests")
     if len({request.api.origin for request in requests}) > 1:
-        problems.append("workload: the requests of one load must go to one server; use a background load for another")
+        problems.append(
+            f"{argument}: the requests of one list must go to one server; compare servers with a dict, "
+            "or use a background load for another"
+        )
     if problems:
         raise BadInput(problems, subject="arguments")
-    name = " + ".join(names)
-    if len(names) > 1 and len(name) > _MAX_WORKLOAD_NAME_LENGTH:
-        name = f"{requests[0].name} + {len(names) - 1} more"
+    name = _join_names(list(names), "+")
     return ApiWorkload(name, requests[0].api.origin, tuple(request.prepare_for_load() for request in requests))
 
 
-def list_http_problems(workload: ApiWorkload, on: object, given: Mapping[str, Any], executor: object) -> list[str]:
-    """List the arguments that do not apply to an HTTP workload, and the reason if its server cannot be reached."""
+def _join_names(names: Sequence[str], word: str) -> str:
+    joined = f" {word} ".join(names)
+    is_too_long = len(names) > 1 and len(joined) > _MAX_WORKLOAD_NAME_LENGTH
+    return f"{names[0]} {word} {len(names) - 1} more" if is_too_long else joined
+
+
+def list_http_problems(
+    arms: Mapping[str, ApiWorkload], on: object, given: Mapping[str, Any], executor: object
+) -> list[str]:
+    """List the arguments that do not apply to an HTTP workload, and the reason if a server cannot be reached."""
     problems = [f"{name}: does not apply to HTTP requests" for name in SQL_ONLY_OPTIONS if name in given]
+    if len(arms) == 1:
+        problems += [
+            f"{name}: applies to a dict of several HTTP requests" for name in COMPARISON_OPTIONS if name in given
+        ]
     if not (isinstance(on, str) and on == "primary"):
         problems.append("on: does not apply to HTTP requests, because your backend chooses the nodes")
-    if executor is not None and workload.logs_keys:
+    if executor is not None and any(workload.logs_keys for workload in arms.values()):
         problems.append("executor: a request with `key` or `sent_key` records its keys on this machine; omit executor")
-    try:
-        workload.origin.connect().close()
-    except BadInput as error:
-        problems.append(f"workload: {' '.join(str(error).split())}")
+    for arm, workload in arms.items():
+        try:
+            workload.origin.connect().close()
+        except BadInput as error:
+            argument = "workload" if list(arms) == [API] else f"workload[{arm!r}]"
+            problems.append(f"{argument}: {' '.join(str(error).split())}")
     return problems
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Collection, Sequence
 
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
@@ -25,16 +26,17 @@ SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8), txid_snapshot_xmin(txid_c
        (pg_current_wal_insert_lsn() - '0/0')::bigint"""
 
 
-def prepare_key_logging(run: Run, cluster: Cluster, workload: ApiWorkload) -> None:
+def prepare_key_logging(run: Run, cluster: Cluster, arms: Collection[ApiWorkload]) -> None:
     """Record the primary's state, and send one write for each `key` to check that its response has that field.
 
     These writes are in the key log like those of the load. Raises BadInput, LoadError and ClusterError.
     """
-    _record_target(run, cluster, workload)
+    _record_target(run, cluster, [request for workload in arms for request in workload.requests])
     with contextlib.closing(KeyLogFile(run.path, run.epoch_ns)) as key_log:
-        for request in workload.requests:
-            if request.key is not None:
-                _probe_response_key(workload, request, request.key, key_log)
+        for workload in arms:
+            for request in workload.requests:
+                if request.key is not None:
+                    _probe_response_key(workload, request, request.key, key_log)
 
 
 def _probe_response_key(workload: ApiWorkload, request: NamedRequest, key: str, key_log: KeyLogFile) -> None:
@@ -62,7 +64,7 @@ def _probe_response_key(workload: ApiWorkload, request: NamedRequest, key: str, 
         raise BadInput(f"key: the response to {request.name} {problem}; {found}", remedy=remedy)
 
 
-def _record_target(run: Run, cluster: Cluster, workload: ApiWorkload) -> None:
+def _record_target(run: Run, cluster: Cluster, requests: Sequence[NamedRequest]) -> None:
     primary, started = cluster.primary(), {}
     for replica in cluster.replicas():
         with contextlib.suppress(ClusterError), replica.own_session() as connection:
@@ -74,8 +76,8 @@ def _record_target(run: Run, cluster: Cluster, workload: ApiWorkload) -> None:
         started[primary.name] = reissued_keys.read_start_time(connection)
         timeline, oldest_xid, commits_asynchronously, start_lsn = sql.fetch_row(connection, _PRIMARY_STATE_SQL)
         target = KeyedWritesTarget(
-            response_keys={request.name: request.key for request in workload.requests if request.key},
-            requests=[request.name for request in workload.requests if request.logs_keys],
+            response_keys={request.name: request.key for request in requests if request.key},
+            requests=list(dict.fromkeys(request.name for request in requests if request.logs_keys)),
             system_identifier=sql.read_system_identifier(connection),
             primary=primary.name,
             timeline=int(timeline, 16),

@@ -28,7 +28,14 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, LabkitError, LoadError
-from labkit.kit.arguments import LoadTestOptions, Targets, ValidatedLoadTest, WorkloadArgument, validate_load_test
+from labkit.kit.arguments import (
+    LoadTestOptions,
+    Targets,
+    ValidatedLoadTest,
+    WorkloadArgument,
+    WorkloadOrBackends,
+    validate_load_test,
+)
 from labkit.kit.background_run import BackgroundRun
 from labkit.kit.keyed_writes import prepare_key_logging
 from labkit.kit.measuring import user_scripts
@@ -47,7 +54,6 @@ from labkit.loadgen.dataset import DatasetSpec
 from labkit.loadgen.generator import generator_pool, write_load
 from labkit.loadgen.generator.background_job import BackgroundJob
 from labkit.loadgen.generator.live_view import is_in_jupyter
-from labkit.loadgen.http_api.workload import ApiWorkload
 from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.metrics.query_probe import QueryProbe
 from labkit.results import layout, run_labels
@@ -60,7 +66,7 @@ _BACKGROUND_DEFAULTS = {"duration_s": write_load.MAX_DURATION_S, "warmup_s": 0.0
 
 def load_test(
     cluster: Cluster,
-    workload: WorkloadArgument,
+    workload: WorkloadOrBackends,
     on: Targets = "primary",
     *,
     vus: Integer | None = None,
@@ -80,7 +86,9 @@ def load_test(
         cluster: from `labkit.up()`, `labkit.cluster()` or `labkit.compose()`.
         workload: "get-user" or "search-users" (both need `labkit.seed`); "insert", whose acknowledged keys are recorded
             for `labkit.audit`; one of pgbench's built-ins, such as "select-only"; the path of a pgbench script; the
-            text of one; or a request of `labkit.http`, or a list of them.
+            text of one; or a request of `labkit.http`, or a list of them. To compare backends, pass a dict of requests
+            or lists by name, such as `{"old": old.get(path), "new": new.get(path)}`. Each entry is then a target with
+            its own address and login, as with a dict in `on`.
         on: "primary", "replicas", "all", a node or its name, or a list of nodes. To compare several targets, pass a
             dict of them by name. The targets then alternate in short turns, until each has been measured for
             `duration_s`. `run.answer` gives each target's change in throughput and latency against the first target,
@@ -110,11 +118,11 @@ def load_test(
     request = validate_load_test(cluster, workload, on, arguments, in_background=False)
     p, targets = request.options, len(request.serving)
     load_s = targets * p.estimate_load_per_arm_s(in_turns=p.interleaves_arms and targets > 1)
-    target_names = on if isinstance(on, str) and not request.api_workload else p.on
+    target_names = on if isinstance(on, str) and not request.api_arms else p.on
     bar = Progress(f"{p.workload_names[0]} on {target_names}", load_s, "s")
     prolongs_warmup = "warmup_s" not in p.model_fields_set  # A given `warmup_s` is fixed, even if it is the default.
     with _open_run_and_load(request, bar, live=request.live, prolongs_warmup=prolongs_warmup) as load, bar:
-        _measure_load(load, p, cluster)
+        _measure_load(load, p, None if request.api_arms else cluster)  # A backend's pool outlasts its arm's load.
     return load.run  # Leaving the with-block has stored the last samples, and marked the run complete.
 
 
@@ -144,7 +152,7 @@ def _open_run_and_load(
 
 
 def _is_insert(request: ValidatedLoadTest) -> bool:
-    return request.options.workload == names.INSERT and not request.api_workload
+    return request.options.workload == names.INSERT and not request.api_arms
 
 
 def _refuse_hanging_inserts(request: ValidatedLoadTest) -> None:
@@ -165,8 +173,8 @@ def _open_run(request: ValidatedLoadTest) -> Iterator[Run]:
 
 def _prepare_workload(request: ValidatedLoadTest, run: Run) -> LoadPlan:
     """Prepare the servers and the run for HTTP requests, insert, scripts or a built-in read workload."""
-    if request.api_workload:
-        return _prepare_http_requests(request, run, request.api_workload)
+    if request.api_arms:
+        return _prepare_http_requests(request, run)
     if _is_insert(request):
         return _prepare_inserts(request, run)
     p = request.options
@@ -179,13 +187,14 @@ def _prepare_workload(request: ValidatedLoadTest, run: Run) -> LoadPlan:
     return plan
 
 
-def _prepare_http_requests(request: ValidatedLoadTest, run: Run, workload: ApiWorkload) -> LoadPlan:
-    if workload.writes:
+def _prepare_http_requests(request: ValidatedLoadTest, run: Run) -> LoadPlan:
+    workloads = list(request.api_arms.values())
+    if any(workload.writes for workload in workloads):
         warn_about_waiting_commits(run, request)
-    if workload.logs_keys:
+    if any(workload.logs_keys for workload in workloads):
         with explain_failed_writes(request.cluster):
-            prepare_key_logging(run, request.cluster, workload)
-    return LoadPlan(request.serving, {request.options.workload_names[0]: workload})
+            prepare_key_logging(run, request.cluster, workloads)
+    return LoadPlan(request.serving, {request.options.workload_names[0]: workloads[0]}, arm_workloads=request.api_arms)
 
 
 def _prepare_inserts(request: ValidatedLoadTest, run: Run) -> LoadPlan:
@@ -205,8 +214,8 @@ def _prepare_inserts(request: ValidatedLoadTest, run: Run) -> LoadPlan:
 def _list_metric_sources(request: ValidatedLoadTest, run: Run) -> ExtraMetricSources:
     """Return what to sample besides the nodes and the host: the user's queries, and the backend of HTTP requests."""
     probes = [QueryProbe(query, request.cluster, run) for query in request.sampled_queries]
-    api = request.api_workload.origin if request.api_workload else None
-    return ExtraMetricSources(probes=probes, mask_log=request.mask_secrets, api=api)
+    apis = {arm: workload.origin for arm, workload in request.api_arms.items()}
+    return ExtraMetricSources(probes=probes, mask_log=request.mask_secrets, apis=apis)
 
 
 def _record_operations(cluster: Cluster, run: Run) -> contextlib.AbstractContextManager[object]:

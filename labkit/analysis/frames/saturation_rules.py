@@ -30,7 +30,7 @@ from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, CpusetUsage, LoadUsage, list_load_usages, list_titled_usages
 from labkit.analysis.frames.measured_blocks import has_only_samples, list_bottleneck_test_blocks
 from labkit.analysis.frames.observed_facts import ObservedFact, list_facts, list_run_facts
-from labkit.analysis.frames.outside_backend import describe_unmeasured_backend
+from labkit.analysis.frames.outside_backend import describe_unmeasured_backend, list_backends_of_other_arms
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
 from labkit.results.checkers import offered_load
@@ -165,7 +165,7 @@ def has_slow_write_log(run: Run) -> bool:
 
 def find_saturation(load: LoadUsage) -> Saturation:
     """Apply the rules to one load."""
-    return replace(_apply_rules(load), unmeasured_backend=describe_unmeasured_backend(load.run))
+    return replace(_apply_rules(load), unmeasured_backend=describe_unmeasured_backend(load.run, load.arm))
 
 
 def _apply_rules(load: LoadUsage) -> Saturation:
@@ -323,7 +323,7 @@ def _name_consumer(load: LoadUsage, name: str) -> str:
         return "other virtual machines"
     if name == LAB and load.run.record.concurrent_loads:  # Their generators are children of this process.
         return "labkit, with the generator of the concurrent load,"
-    if name == OTHER_PROGRAMS and describe_unmeasured_backend(load.run):
+    if name == OTHER_PROGRAMS and describe_unmeasured_backend(load.run, load.arm):
         return "unmeasured processes"  # The backend may be one of them.
     if name == OTHER_PROGRAMS:
         return name_other_programs(load.cpu)
@@ -424,7 +424,8 @@ def _has_servers_cpu(load: LoadUsage) -> bool:
 def _select_serving_containers(load: LoadUsage) -> pd.DataFrame:
     """Return the means of the containers, other than nodes, that may have served requests, the busiest first."""
     samples = filter_rows(load.samples, metric="cpu_percent")["node"].value_counts()
-    means = load.means[~load.means.index.isin(load.nodes) & (samples[load.means.index] >= _MIN_SAMPLES)]
+    is_excluded = load.means.index.isin([*load.nodes, *list_backends_of_other_arms(load.run, load.arm)])
+    means = load.means[~is_excluded & (samples[load.means.index] >= _MIN_SAMPLES)]
     # The traffic is NaN for a container on the host's network, which therefore stays a candidate.
     is_offline = means["received_bytes_per_s"] + means["sent_bytes_per_s"] < _MIN_TRAFFIC_BYTES_PER_S
     return means[~is_offline].sort_values("cpu_percent", ascending=False)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.cluster import Cluster
 from labkit.errors import ClusterError
-from labkit.kit.measuring.metrics_sampling import label_container
+from labkit.kit.measuring.outside_backend import label_container
 from labkit.results.schema.events import ReadingFailed
 from labkit.results.schema.run_record import ContainerLimits
 

@@ -39,10 +39,11 @@ from labkit.loadgen.generator.block_runner import (
     build_block_spec,
     count_responses,
 )
-from labkit.loadgen.generator.interleaving import ArmLoads
+from labkit.loadgen.generator.interleaving import ArmLoads, ArmPace
 from labkit.loadgen.generator.records import DEADLINE_EXCEEDED
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import uses_http
+from labkit.loadgen.http_api.workload import ApiWorkload
 from labkit.loadgen.routing import ServingNodes
 from labkit.results import layout
 from labkit.results.schema import SEPARATE_TURNS, ArmTimeSlices, InterleavedResult, LoadBlock
@@ -134,11 +135,16 @@ def _measure_in_turns(
             loads = {arm: _precompute_logins(load, nodes) for arm, load in loads.items()}
     solo_reader = None if cluster is None else SoloReader(cluster, reads.generators)
     stats_timer = _DockerStatsTimer([] if is_separate else nodes)
-    with _connect_arms(reads, loads, stats_timer.time_one_reading) as service_s:
-        if service_s > interleaving.MAX_SERVICE_TIME_S:
-            reason = f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving"
+    with _connect_arms(reads, loads, stats_timer.time_one_reading) as paces:
+        service_s = max(pace.mean_s for pace in paces.values())
+        if isinstance(arms[0].load, ApiWorkload):
+            needed_s, reason = _fit_turns_to_backends(paces, duration_s)
+            arms = [_add_pace(arm, paces[arm.cell.arm]) for arm in arms]
+        else:
+            needed_s, reason = _fit_turns_to_nodes(service_s)
+        if reason:
             return _record_result(reads.run, result.with_changes(skipped=reason))
-        shortest_s = max(MIN_TURN_S, _MIN_REQUESTS_PER_TURN * service_s, stats_timer.min_turn_s)
+        shortest_s = max(MIN_TURN_S, needed_s, stats_timer.min_turn_s)
         rounds, turn_s = _divide_into_turns(duration_s, shortest_s, has_quota=node_cpus is not None)
         # An idle server has its full CPU quota left, so under a quota the lead-in lasts a whole quota period.
         runner = reads.with_fixed_warmup(_LEAD_IN_S if node_cpus is None else max(_LEAD_IN_S, PERIOD_S))
@@ -148,6 +154,34 @@ def _measure_in_turns(
     totals = {arm.cell.arm: _sum_turns(reads.run, by_arm[arm.cell.arm]) for arm in arms}
     result = _record_result(reads.run, result.with_changes(turn_s=turn_s, arms=totals))
     return result if solo_reader is None else _add_solo_readings(reads, loads, solo_reader, service_s)
+
+
+def _fit_turns_to_nodes(service_s: float) -> tuple[float, str]:
+    """Return the shortest turn in seconds, and the reason if the requests are too slow for turns."""
+    reason = f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving"
+    return _MIN_REQUESTS_PER_TURN * service_s, reason if service_s > interleaving.MAX_SERVICE_TIME_S else ""
+
+
+def _fit_turns_to_backends(paces: Mapping[str, ArmPace], duration_s: float) -> tuple[float, str]:
+    """Return the shortest turn in seconds, which outlasts nearly every request, and the reason if too few would fit."""
+    slowest = max(paces, key=lambda arm: paces[arm].p99_s)
+    p99_s = paces[slowest].p99_s
+    reason = (
+        f"requests to {slowest} take up to {1000 * p99_s:,.0f} ms, too long for {MIN_ROUNDS} turns in {duration_s:g} s"
+    )
+    return p99_s, reason if MIN_ROUNDS * p99_s > duration_s else ""
+
+
+def _add_pace(arm: ScheduledBlock[TargetProvider], pace: ArmPace) -> ScheduledBlock[TargetProvider]:
+    cell = arm.cell.with_changes(expected_mean_ns=round(1e9 * pace.mean_s), expected_p99_ns=round(1e9 * pace.p99_s))
+    return dataclasses.replace(arm, cell=cell)
+
+
+def _add_time_to_fill_queue(reads: PreparedLoad, turn: ScheduledBlock[TargetProvider]) -> PreparedLoad:
+    """Lengthen the lead-in on a backend: its users start within one mean latency, and then all need a response."""
+    cell = turn.cell
+    filling_ns = cell.expected_mean_ns + max(cell.expected_mean_ns, cell.expected_p99_ns)
+    return reads.with_fixed_warmup(reads.warmup_s + filling_ns / 1e9)
 
 
 class _DockerStatsTimer:
@@ -193,11 +227,12 @@ def _record_result(run: Run, result: InterleavedResult) -> InterleavedResult:
 @contextlib.contextmanager
 def _connect_arms(
     reads: PreparedLoad, loads: Mapping[str, LoadSpec], during_warmup: Callable[[], None]
-) -> Iterator[float]:
-    """Keep the connections of all arms open in the load generators, and yield the slowest arm's service time."""
+) -> Iterator[dict[str, ArmPace]]:
+    """Keep the connections of all arms open in the load generators, and yield each arm's pace in its slowest shard."""
     spec = ArmLoads(loads, layout.make_stop_file_path(reads.run.path), reads.shards_in_turns)
     try:
-        yield max(reads.generators.run_on_each_worker(interleaving.connect_arms, spec, during_warmup))
+        shards = reads.generators.run_on_each_worker(interleaving.connect_arms, spec, during_warmup)
+        yield {arm: max(paces[arm] for paces in shards) for arm in loads}
     finally:
         if reads.generators.are_workers_alive():
             with contextlib.suppress(LoadError):
@@ -234,14 +269,14 @@ def _run_turns(reads: PreparedLoad, plan: Sequence[ScheduledBlock[TargetProvider
     counts_in_results = plan[0].cell.phase != SEPARATE_TURNS
     if counts_in_results:
         record_planned_blocks(reads.run, plan)
-    planned_s = sum(reads.warmup_s + turn.duration_s for turn in plan)
+    planned_s = sum(_add_time_to_fill_queue(reads, turn).warmup_s + turn.duration_s for turn in plan)
     reads.bar.add_to_total(planned_s)
     blocks, deadline = list[LoadBlock](), time.monotonic() + _MAX_OVERRUN * planned_s
     for turns in group_by(plan, lambda turn: turn.cell.round).values():
         has_timeouts = any(DEADLINE_EXCEEDED in block.sqlstates for block in blocks)
         if time.monotonic() > deadline and (has_timeouts or turns[0].cell.repetition >= MIN_ROUNDS):
             break
-        blocks += [reads.run_block(turn) for turn in turns]
+        blocks += [_add_time_to_fill_queue(reads, turn).run_block(turn) for turn in turns]
     if counts_in_results:
         record_planned_blocks(reads.run, plan[: len(blocks)])
     return blocks
@@ -290,8 +325,10 @@ def _explain_why_not_interleavable(reads: PreparedLoad, arms: Arms, p: Interleav
         return "a load with a rate, a think time or stages cannot be interleaved in time slices"
     if generators.uses_external_generator or not generators.is_local:
         return "interleaved turns need labkit's own load generators on this machine"
-    if arms[0].load.writes:
+    if any(arm.load.writes for arm in arms):
         return "the replicas would replay one arm's writes during the other arm's turns"
+    if isinstance(arms[0].load, ApiWorkload):  # Its connections go to the backends.
+        return ""
     arm_nodes = [arm.target_provider for arm in arms if isinstance(arm.target_provider, ServingNodes)]
     needed = sum((Counter(dict(serving.connections_by_node)) for serving in arm_nodes), Counter())
     for node, connections in needed.items() if len(arm_nodes) > 1 else ():

@@ -36,7 +36,8 @@ def plan_rounds(
         for variant in reverse_in_odd_rounds(number, variants):
             for arm in reverse_in_odd_rounds(number, load.serving):
                 position = BlockSchedulePosition(workload=name, arm=str(arm), round=number)
-                plan.append(variant(ScheduledBlock(position, workload, load.serving[arm], when, duration_s)))
+                of_arm = load.arm_workloads.get(arm, workload)
+                plan.append(variant(ScheduledBlock(position, of_arm, load.serving[arm], when, duration_s)))
     return plan
 
 

@@ -15,7 +15,7 @@ from labkit.clusters.connection_reuse import reuse_connections
 from labkit.clusters.providers.embedded.network import read_delays_ms
 from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
-from labkit.kit.measuring.outside_backend import find_outside_backend
+from labkit.kit.measuring.outside_backend import find_backends, label_container
 from labkit.loadgen.http_api.origin import Origin
 from labkit.metrics.container_probe import ContainerProbe
 from labkit.metrics.lag_tracker import read_initial_lags
@@ -23,7 +23,7 @@ from labkit.metrics.log_recorder import record_server_logs
 from labkit.metrics.probe import Probe
 from labkit.metrics.sampler import FLUSH_INTERVAL_S, Sampler
 from labkit.metrics.wait_events import WaitEventSampler
-from labkit.results.checkers.host_cpu import GENERATOR, NON_SERVERS, find_blocks_with_cpu_interference
+from labkit.results.checkers.host_cpu import GENERATOR, find_blocks_with_cpu_interference
 from labkit.results.checkers.server_settings import NETWORK_DELAY, format_network_delay
 from labkit.results.schema import ReplicationStatRow
 from labkit.results.store import Run
@@ -55,10 +55,9 @@ def sample_all_metrics(
     extra = extra_sources or ExtraMetricSources()
     pids = {GENERATOR: generators, **extra.pids}
     probes, ports = _create_container_probes(cluster)
-    backend = find_outside_backend(cluster, extra.api)
-    backend.store_in(run)
-    probes += backend.probes
-    ports.update(backend.published_ports)
+    for backend in find_backends(run, cluster, extra.apis):
+        probes += backend.probes
+        ports.update(backend.published_ports)
     if probes:
         run.update(containers=[probe.node for probe in probes])
     lags = read_initial_lags(cluster)
@@ -204,15 +203,10 @@ class ExtraMetricSources:
 
     `pids` maps a name, which appears in the metrics like a node's name, to a list of pids. The caller may add pids to a
     list during sampling, and may remove a pid before its process exits. `mask_log` removes the workload's secrets
-    from the servers' log messages. `api` is the address of an HTTP load, whose backend is sampled too.
+    from the servers' log messages. `apis` has the address of each arm of an HTTP load; its backend is sampled too.
     """
 
     pids: Mapping[str, Sequence[int]] = dataclasses.field(default_factory=dict)
     probes: Sequence[Probe] = ()
     mask_log: Callable[[str], str] = str
-    api: Origin | None = None
-
-
-def label_container(name: str) -> str:
-    """Return a container's name in the samples, where names such as "service" stand for labkit's own processes."""
-    return f"{name} container" if name in NON_SERVERS else name
+    apis: Mapping[str, Origin] = dataclasses.field(default_factory=dict)

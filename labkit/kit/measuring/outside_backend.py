@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import psutil
 
+from labkit._internal.names import API
 from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.system.socket_holders import find_listeners, is_forwarder, resolve_addresses
@@ -20,7 +21,7 @@ from labkit.metrics.container_probe import ContainerProbe
 from labkit.metrics.host_probes import is_local_host
 from labkit.metrics.probe import Probe
 from labkit.results.checkers.host_cpu import NON_SERVERS
-from labkit.results.schema.run_record import ContainerLimits, OutsideBackend
+from labkit.results.schema.run_record import ArmBackend, ContainerLimits, OutsideBackend
 from labkit.results.store import Run
 
 if TYPE_CHECKING:
@@ -35,23 +36,48 @@ class FoundBackend:
     probes: Sequence[Probe] = ()
     published_ports: Collection[int] = ()
     limits: ContainerLimits | None = None
+    service: str = ""
+    """The backend's name in the samples, if it is a container of the project."""
 
-    def store_in(self, run: Run) -> None:
-        """Record the backend, and its container's memory limit and cpuset."""
-        if self.record is None:
-            return
-        run.update(outside_backend=self.record)
-        if self.limits and (self.limits.memory_bytes or self.limits.cpuset):
-            run.update(container_limits={**run.record.container_limits, self.record.name: self.limits})
+    @property
+    def name(self) -> str:
+        """The backend's name in the samples; "" if it is unknown."""
+        return self.record.name if self.record else self.service
 
 
-def find_outside_backend(cluster: Cluster, origin: Origin | None) -> FoundBackend:
-    """Find the container or the processes that listen at an API's address, or the reason why they are invisible."""
-    if origin is None:
-        return FoundBackend()
+def find_backends(run: Run, cluster: Cluster, origins: Mapping[str, Origin]) -> list[FoundBackend]:
+    """Find and record the backend of each arm, and its container's limits. Return a backend of several arms once."""
+    process_names: dict[int, str] = {}
+    found = {arm: find_outside_backend(cluster, origin, process_names) for arm, origin in origins.items()}
+    if list(found) == [API]:
+        if record := found[API].record:
+            run.update(outside_backend=record)
+    elif found:
+        backends = {
+            arm: ArmBackend(url=origins[arm].url, name=each.name, outside=each.record) for arm, each in found.items()
+        }
+        run.update(arm_backends=backends)
+    by_name = {each.name: each for each in found.values()}
+    for name, each in by_name.items():
+        if each.limits and (each.limits.memory_bytes or each.limits.cpuset):
+            run.update(container_limits={**run.record.container_limits, name: each.limits})
+    return list(by_name.values())
+
+
+def label_container(name: str) -> str:
+    """Return a container's name in the samples, where names such as "service" stand for labkit's own processes."""
+    return f"{name} container" if name in NON_SERVERS else name
+
+
+def find_outside_backend(cluster: Cluster, origin: Origin, process_names: dict[int, str] | None = None) -> FoundBackend:
+    """Find the container or the processes that listen at an API's address, or the reason why they are invisible.
+
+    `process_names` has the names of the processes that earlier searches have found, by pid. A new one is added.
+    """
+    process_names = {} if process_names is None else process_names
     with OptionalReading() as search, contextlib.suppress(LabkitError):  # The load reports an unreachable address.
         server = origin.find_route(may_join=True) or origin
-        return _BackendSearch(cluster, resolve_addresses(server.host), server.port).find()
+        return _BackendSearch(cluster, resolve_addresses(server.host), server.port, process_names).find()
     if search.failure:
         reason = f"the search for its process failed with {search.failure}"
         return _record_unmeasured(reason, may_be_in_project=cluster.provider == "compose")
@@ -59,11 +85,11 @@ def find_outside_backend(cluster: Cluster, origin: Origin | None) -> FoundBacken
 
 
 class _BackendSearch:
-    def __init__(self, cluster: Cluster, addresses: Sequence[str], port: int) -> None:
-        self._cluster, self._addresses, self._port = cluster, addresses, port
+    def __init__(self, cluster: Cluster, addresses: Sequence[str], port: int, process_names: dict[int, str]) -> None:
+        self._cluster, self._addresses, self._port, self._process_names = cluster, addresses, port, process_names
         self._is_local = any(map(is_local_host, addresses))
         self._services = getattr(cluster, "containers", {})
-        self._service_ids = {service.container().id for service in self._services.values() if service.running()}
+        self._service_ids = {each.container().id: name for name, each in self._services.items() if each.running()}
 
     def find(self) -> FoundBackend:
         if self._cluster.provider not in ("docker", "compose"):
@@ -84,6 +110,8 @@ class _BackendSearch:
         return find_listeners(self._addresses, self._port) if self._is_local else []
 
     def _measure_container(self, running: RunningContainers, container: ApiContainer) -> FoundBackend:
+        if container.id in self._service_ids and not is_forwarder(container.program):
+            return FoundBackend(service=label_container(self._service_ids[container.id]))
         if container.id in self._service_ids or container.id in self._list_node_ids():
             return FoundBackend()
         if is_forwarder(container.program):
@@ -113,7 +141,8 @@ class _BackendSearch:
             return self._record_forwarder(program)
         if any(map(_contains_labkit, listeners)):
             return _record_unmeasured("its process also runs labkit")
-        name = self._choose_name("backend")
+        new_name = f"backend {len(self._process_names) + 1}" if self._process_names else "backend"
+        name = self._process_names.setdefault(listeners[0].pid, self._choose_name(new_name))
         probe = BackendProcessProbe(name, listeners, functools.partial(_find_successors, self._addresses, self._port))
         return FoundBackend(OutsideBackend(kind="process", name=name), [probe])
 

@@ -30,7 +30,7 @@ from labkit.loadgen.workloads.base import Workload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.metrics.sampler import Sampler
 from labkit.results.checkers import server_settings
-from labkit.results.checkers.arm_comparisons import list_comparisons
+from labkit.results.checkers.arm_comparisons import list_comparisons, name_differing_backends
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
 
@@ -46,6 +46,8 @@ class LoadPlan:
     serving: Mapping[Arm, ServingNodes]
     workloads: Mapping[str, Workload]
     users_table: dataset.DatasetSpec | None = None
+    arm_workloads: Mapping[str, Workload] = dataclasses.field(default_factory=dict)
+    """The arms that send their own version of the workload, such as requests with their backend's address and login."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -55,6 +57,7 @@ class PreparedLoad(BlockRunner):
     serving: Mapping[Arm, ServingNodes]
     workloads: Mapping[str, Workload]
     sampler: Sampler
+    arm_workloads: Mapping[str, Workload] = dataclasses.field(default_factory=dict)
     sampled_pids: list[int] = dataclasses.field(default_factory=list)
     """The pids of the load generators. Generators that start later are appended."""
     on_start: Callable[[int], None] | None = None
@@ -200,7 +203,7 @@ def start_measurement(
     With `prolongs_warmup`, a warm-up lasts until every virtual user has had a response.
     """
     running = [cluster.node(server.name) for server in run.record.nodes if server.role]
-    writes = any(load.writes for load in plan.workloads.values())
+    writes = any(load.writes for load in (*plan.workloads.values(), *plan.arm_workloads.values()))
     run.update(configured=config_snapshot.read_configurations(running), load_writes=writes)
     _record_replay_pauses(run, cluster, plan.serving)
     pids = list(generators.pids)
@@ -221,12 +224,15 @@ def start_measurement(
                 live=view,
                 serving=plan.serving,
                 workloads=plan.workloads,
+                arm_workloads=plan.arm_workloads,
                 sampler=sampler,
                 sampled_pids=pids,
                 concurrent_loads=concurrent_loads,
             )
     _record_replay_pauses(run, cluster, plan.serving)
-    run.update(comparisons=list_comparisons(run.experiment, run.blocks))
+    run.update(
+        comparisons=name_differing_backends(list_comparisons(run.experiment, run.blocks), run.record.arm_backends)
+    )
     run.set_status("measured")
     # A program that only plots its load tests shows no summary, and so would never show this warning.
     if run.experiment == names.LOAD_TEST and server_settings.measures_commits_without_fsync(run):

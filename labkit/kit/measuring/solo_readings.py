@@ -21,7 +21,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LoadError, WaitTimeout
-from labkit.kit.measuring.metrics_sampling import label_container
+from labkit.kit.measuring.outside_backend import label_container
 from labkit.loadgen.generator import interleaving
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec

@@ -157,7 +157,7 @@ class BlockRunner:
         """Called with the measurement window in monotonic ns when the load starts, and again if the window moves."""
 
     def on_turn_start(self, from_ns: int, to_ns: int) -> None:
-        """Called like `on_block_start` for a turn, with the start of its lead-in and the end of its measured part."""
+        """Called like `on_block_start` for a turn, from the start of its last user to the end of its measured part."""
 
     def run_block(self, planned: ScheduledBlock[TargetProvider]) -> LoadBlock:
         """Run one block and record it in the run, even if it is interrupted. Raises LoadError, LoadInterrupted.
@@ -170,7 +170,7 @@ class BlockRunner:
         planned.prepare_servers()
         run, block_number = self.run, len(self.run.blocks)
         cell, load, serving = planned.cell, planned.load, planned.target_provider
-        extra_table: Table | None = "scripts" if len(list_mixed_names(load)) > 1 else None
+        extra_table: Table | None = "scripts" if _records_names(load) else None
         if planned.checked_share and uses_http(serving.targets) and not isinstance(load, ApiWorkload):
             extra_table = "timings"
         seed = self.seed + cell.round  # all arms of a round get the same requests and arrival times
@@ -221,7 +221,7 @@ class BlockRunner:
             self.on_block_start(start_ns + int(spec.warmup_s * 1e9), start_ns + int(length_s * 1e9))
 
         def on_turn_start(start_ns: int) -> None:
-            self.on_turn_start(start_ns, start_ns + int(length_s * 1e9))
+            self.on_turn_start(start_ns + cell.expected_mean_ns, start_ns + int(length_s * 1e9))
 
         def on_warmup_end(from_ns: int) -> None:
             nonlocal is_warmup_open
@@ -233,7 +233,7 @@ class BlockRunner:
             if cell.batch is None:
                 shards = self.generators.run_sharded_load(spec, show_progress, on_start, on_warmup_end)
             else:
-                turn = Turn(cell.arm, spec, self.shards_in_turns)
+                turn = Turn(cell, spec, self.shards_in_turns)
                 shards = self.generators.run_on_each_worker(run_turn, turn, show_progress, on_turn_start)
         except LoadInterrupted as interrupt:
             if interrupt.results:
@@ -254,6 +254,10 @@ class BlockRunner:
         if self.live and not live:
             self.live.add_short_block(block)
         return block
+
+
+def _records_names(load: Workload) -> bool:
+    return len(list_mixed_names(load)) > 1 or (isinstance(load, ApiWorkload) and load.records_names)
 
 
 def build_block_record(

@@ -4,6 +4,9 @@ A machine's speed drifts within seconds, so arms that are measured one after the
 If they alternate several times a second, the drift affects them alike. New connections would be cold for most of such
 a turn, so each arm's load engine stays in the generator process from `connect_arms` until `disconnect_arms`.
 
+The users of a PostgreSQL node queue in the generator, which can pause that queue. The users of an HTTP API queue inside
+the backend, so each of their turns fills the queue first, and empties it afterwards.
+
 Several generators each keep one shard of every arm. They start a turn together, and measure exactly the same period.
 """
 
@@ -17,15 +20,21 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple, cast
+
+import numpy as np
 
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.agreed_time import NOTICE_NS
 from labkit.loadgen.generator.arrivals import ClosedLoop
-from labkit.loadgen.generator.connections import BUSY
+from labkit.loadgen.generator.connections import BUSY, IDLE, OPENING
 from labkit.loadgen.generator.engine import LoadEngine, make_stop_check
+from labkit.loadgen.generator.http import BaseHttpConnection
 from labkit.loadgen.generator.local_worker import LocalWorker, publish_start_time
+from labkit.loadgen.generator.own_time import SuspensionDetector
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.results.schema import TURN_LEAD_OUT_NS, LoadStats
+from labkit.loadgen.http_api.workload import ApiWorkload
+from labkit.results.schema import TURN_LEAD_OUT_NS, BlockSchedulePosition, LoadStats
 
 MAX_SERVICE_TIME_S = 0.025
 """Arms are interleaved only if a connection serves a request within this time, so that a turn has many requests."""
@@ -37,6 +46,15 @@ _STALL_NS = 200_000_000  # A request that outlasts the lead-out by this time has
 _VOTE_POLL_S = 0.001
 _AGREEMENT_NS = 1_000_000_000  # how long a shard waits for the others, after the requests of a stall have timed out
 _MAX_TIMEOUTS_PER_WARMUP = 5  # on a node that hangs, an arm's warm-up ends within this many request timeouts
+_BACKEND_PROBE_S = 0.5
+_MAX_REOPENING_NS = 1_000_000_000
+
+
+class ArmPace(NamedTuple):
+    """The seconds for which an arm's requests occupied a connection in the warm-up. Only an HTTP API has a p99."""
+
+    mean_s: float
+    p99_s: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -53,7 +71,7 @@ class ArmLoads:
 class Turn:
     """One turn of a connected arm. The warm-up of `load` is the turn's lead-in."""
 
-    arm: str
+    cell: BlockSchedulePosition
     load: LoadSpec
     shards: int = 1
 
@@ -74,8 +92,12 @@ class _ResumableEngine(LoadEngine):
         super().__init__(spec, _create_discarding_recorder(spec))
         self._waited_ns: list[list[int]] = [[] for _ in self._pools]
         self._worker: LocalWorker | None = None  # set during a turn that other shards take too
+        self._stall_ns = _STALL_NS
 
-    def warm_up(self, should_stop: Callable[[], bool]) -> float:
+    def prepare_turn(self, cell: BlockSchedulePosition) -> None:
+        """Adapt to the turn that follows."""
+
+    def warm_up(self, should_stop: Callable[[], bool]) -> ArmPace:
         """Run the load without recording it, and return the seconds for which a request occupies a connection.
 
         By Little's law, this time is the number of busy connections divided by the throughput. If a few slow requests
@@ -97,7 +119,7 @@ class _ResumableEngine(LoadEngine):
             settling_s = min(2 * service_s * spec.arrivals.users / busy_connections, spec.timeout_s)
             settling = dataclasses.replace(spec, warmup_s=0.0, duration_s=settling_s)
             self.run_turn(settling, _create_discarding_recorder(settling), should_stop)
-        return service_s
+        return ArmPace(service_s)
 
     def run_turn(
         self,
@@ -146,10 +168,10 @@ class _ResumableEngine(LoadEngine):
         """Pause the load. If a node has stalled, first measure until the stall is over, as continuous load would."""
         withdrawn_starts = self._run_lead_out()
         has_unresponsive_node = any(
-            starts and self._to - starts[0] > _STALL_NS and not any(slot.state == BUSY for slot in pool.slots)
+            starts and self._to - starts[0] > self._stall_ns and not any(slot.state == BUSY for slot in pool.slots)
             for pool, starts in zip(self._pools, withdrawn_starts, strict=True)
         )
-        self._loop(until=time.monotonic_ns() + _STALL_NS, drain=True)
+        self._loop(until=time.monotonic_ns() + self._stall_ns, drain=True)
         if self._has_any_shard_stalled(bool(self._outstanding) or has_unresponsive_node) and not self._stopped:
             self._extend_measured_part(withdrawn_starts)
             self._run_lead_out()
@@ -200,25 +222,91 @@ class _ResumableEngine(LoadEngine):
         return min(end_ns, time.monotonic_ns())
 
 
+class _BackendEngine(_ResumableEngine):
+    """A closed-loop load on an HTTP API that runs in turns. No request is in the backend between two turns.
+
+    The users of a turn start evenly over one mean latency. If they started together, their responses could come in
+    waves, and every turn would measure the same part of a wave.
+    """
+
+    def __init__(self, spec: LoadSpec) -> None:
+        super().__init__(spec)
+        self._ramp_up_ns, self._stall_ns = 0, self._timeout_ns + _STALL_NS
+
+    def connect(self) -> None:
+        super().connect()
+        self._close_unused_connections()
+
+    def prepare_turn(self, cell: BlockSchedulePosition) -> None:
+        self._ramp_up_ns, self._stall_ns = cell.expected_mean_ns, cell.drain_ns + _STALL_NS
+
+    def warm_up(self, should_stop: Callable[[], bool]) -> ArmPace:
+        """Run the load without recording it, and return the latency of the warm backend, its queue included."""
+        spec = self._spec
+        assert isinstance(spec.arrivals, ClosedLoop)
+        for duration_s in (max(spec.warmup_s, _MIN_WARMUP_S), _BACKEND_PROBE_S):
+            probe = dataclasses.replace(spec, warmup_s=0.0, duration_s=duration_s)
+            self.run_turn(probe, recorder := _create_discarding_recorder(probe), should_stop)
+        latency_s = np.sort(recorder.take_new_records(), order="start_ns")["latency_ns"] / 1e9
+        if len(latency_s) > spec.arrivals.users:  # The users' first requests met a queue that was still filling.
+            latency_s = latency_s[spec.arrivals.users :]
+        return ArmPace(float(latency_s.mean()), float(np.quantile(latency_s, 0.99))) if len(latency_s) else ArmPace(0.0)
+
+    def measure(self, wait_for_start: Callable[[], int], should_stop: Callable[[], bool]) -> LoadStats:
+        def reopen_and_wait() -> int:
+            self._reopen_connections()
+            return wait_for_start()
+
+        stats = super().measure(reopen_and_wait, should_stop)
+        self._close_unused_connections()
+        return stats
+
+    def _reopen_connections(self) -> None:
+        """Replace the connections that have been closed since the last turn, as by the backend's keep-alive timeout."""
+        (pool,), self._suspensions = self._pools, SuspensionDetector()
+        for slot in list(pool.idle):
+            pool.handle_event(slot, self._by_fd)
+        pool.open_due_connections(now := time.monotonic_ns(), self._by_fd)
+        self._run_while(
+            lambda: pool.open_count < len(pool.slots) and not pool.is_node_unreachable, now + _MAX_REOPENING_NS
+        )
+
+    def _close_unused_connections(self) -> None:
+        """Close the connections without a request so far. A worker that waits for one cannot serve another arm."""
+        (pool,) = self._pools
+        for slot in cast(list[BaseHttpConnection], pool.slots):
+            if slot.state == OPENING or (slot.state == IDLE and not slot.last_status):
+                pool.close_connection(slot, self._by_fd)
+
+    def _start_arrivals(self) -> None:
+        publish_start_time(self._start_ns)
+        self._users, self._outstanding = self._get_scheduled_user_count(self._start_ns), 0
+        self._timers = [self._start_ns + self._ramp_up_ns * user // self._users for user in range(self._users)]
+
+    def _run_warmup(self, until: int) -> None:
+        self._loop(until=until)
+
+
 _engines: dict[str, _ResumableEngine] = {}
 """The connected arms of this generator process."""
 
 
-def connect_arms(arms: ArmLoads, worker: LocalWorker) -> float | None:
-    """Connect a worker's shard of every arm, warm them up, and return the longest service time. Raises LoadError."""
+def connect_arms(arms: ArmLoads, worker: LocalWorker) -> dict[str, ArmPace] | None:
+    """Connect a worker's shard of every arm, warm them up, and return the pace of each. Raises LoadError."""
     worker.wait_for_others()
     if worker.index >= arms.shards:
         return None
     for arm, load in arms.loads.items():
-        _engines[arm] = _ResumableEngine(load.split(arms.shards)[worker.index])
+        engine_class = _BackendEngine if isinstance(load.workload, ApiWorkload) else _ResumableEngine
+        _engines[arm] = engine_class(load.split(arms.shards)[worker.index])
         _engines[arm].connect()
-    service_s = 0.0
+    paces = {}
     with records.disable_garbage_collection():
         for arm, load in arms.loads.items():
             if arms.shards > 1:  # The service time depends on the load of all shards.
                 worker.wait_for_others(_MAX_TIMEOUTS_PER_WARMUP * load.timeout_s)
-            service_s = max(service_s, _engines[arm].warm_up(make_stop_check(arms.stop_file)))
-    return service_s
+            paces[arm] = _engines[arm].warm_up(make_stop_check(arms.stop_file))
+    return paces
 
 
 def run_turn(turn: Turn, worker: LocalWorker) -> LoadStats | None:
@@ -228,7 +316,8 @@ def run_turn(turn: Turn, worker: LocalWorker) -> LoadStats | None:
         return None
     load, should_stop = turn.load.split(turn.shards)[worker.index], make_stop_check(turn.stop_file)
     with records.open_recorder(load) as recorder, records.disable_garbage_collection():
-        engine = _engines[turn.arm]
+        engine = _engines[turn.cell.arm]
+        engine.prepare_turn(turn.cell)
         return engine.run_turn(load, recorder, should_stop, worker.wait_for_others, worker if turn.shards > 1 else None)
 
 

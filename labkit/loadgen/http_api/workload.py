@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -47,6 +47,12 @@ class NamedRequest:
         return self.key is not None or self.sent_key is not None
 
 
+def mask_secrets_of_requests(text: str, requests: Sequence[NamedRequest]) -> str:
+    """Replace the passwords and tokens of these requests and their rows in `text` with ***."""
+    known = (request.template.list_secrets(range(request.template.row_count)) for request in requests)
+    return mask_known_secrets(text, itertools.chain.from_iterable(known)) if requests else text
+
+
 @dataclass(frozen=True, repr=False, eq=False)
 class ApiWorkload:
     """A workload in which each request is one of `requests`, chosen at random by weight, with a random row."""
@@ -54,6 +60,8 @@ class ApiWorkload:
     name: str
     origin: Origin
     requests: tuple[NamedRequest, ...]
+    records_names: bool = False
+    """Whether the table `scripts` names even a single request, because another arm of the run has several."""
     # The `Workload` protocol requires these two attributes, which apply only to SQL.
     statement: ClassVar[str] = ""
     types: ClassVar[tuple[int, ...]] = ()
@@ -73,8 +81,7 @@ class ApiWorkload:
 
     def mask_secrets(self, text: str) -> str:
         """Replace the passwords and tokens of all requests and rows in `text` with ***."""
-        known = (request.template.list_secrets(range(request.template.row_count)) for request in self.requests)
-        return mask_known_secrets(text, itertools.chain.from_iterable(known))
+        return mask_secrets_of_requests(text, self.requests)
 
     def generate_requests(self, rng: np.random.Generator) -> Iterator[Any]:
         """Yield (the bytes to send, the request's position in `requests` from 1, the row index, `{n}`) forever."""

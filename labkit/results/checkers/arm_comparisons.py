@@ -21,7 +21,15 @@ from labkit._internal.names import (
 )
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import ASYNC, LEVELS, REMOTE_LEVELS
-from labkit.results.schema import ArmComparison, Block, LoadBlock, QuorumCommitBlock, RouteBlock, SettingDifference
+from labkit.results.schema import (
+    ArmBackend,
+    ArmComparison,
+    Block,
+    LoadBlock,
+    QuorumCommitBlock,
+    RouteBlock,
+    SettingDifference,
+)
 
 Setting = str | float | None | tuple[str | float | None, ...]
 Settings = Mapping[str, Setting]
@@ -55,6 +63,20 @@ def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[ArmCompar
     if pairs is None:
         return pair_read_arms_with_baselines(settings)
     return [_compare_arms(settings, arm, against) for against, arm in pairs if {arm, against} <= settings.keys()]
+
+
+def name_differing_backends(pairs: Sequence[ArmComparison], backends: Mapping[str, ArmBackend]) -> list[ArmComparison]:
+    """Add the difference that the blocks of HTTP arms do not show: their addresses, or else their requests."""
+    if not backends:
+        return list(pairs)
+    named = []
+    for pair in pairs:
+        before, after = backends[pair.against].url, backends[pair.arm].url
+        difference = SettingDifference(thing="backend", before=before, after=after)
+        if before == after:
+            difference = SettingDifference(thing="requests", before=pair.against, after=pair.arm)
+        named.append(pair.with_changes(differs=[*pair.differs, difference]))
+    return named
 
 
 def _list_service_arm_pairs(settings: SettingsByArm) -> list[tuple[str, str]]:

@@ -123,6 +123,10 @@ class BlockSchedulePosition(StoredModel):
     arm: str  # the configuration under test, such as the nodes that serve reads
     round: int  # numbered from 0; blocks of one round are compared with each other
     batch: int | None = None  # set if the block is a turn; the turns of one batch are pooled for confidence intervals
+    # Turns on an HTTP API only: the mean and the p99 of the latency before the first turn. The backend's queue takes
+    # about this long to fill before a turn, and to empty after it.
+    expected_mean_ns: int = 0
+    expected_p99_ns: int = 0
     budget: str = ""  # cpu-budget only: `limited` if each node has a CPU quota, else `shared`
     node_cpus: float | None = None  # cpu-budget only: CPUs that each node may use; None: no limit
     # The number of connections per node, if nodes have a CPU limit. None if instead every arm has the same total number
@@ -141,6 +145,11 @@ class BlockSchedulePosition(StoredModel):
     def repetition(self) -> int:
         """The number of the observation that the block belongs to: its batch if it is a turn, and else its round."""
         return self.round if self.batch is None else self.batch
+
+    @property
+    def drain_ns(self) -> int:
+        """The time in which the requests that wait inside a backend should end after a turn."""
+        return 2 * self.expected_p99_ns
 
     @property
     def name(self) -> str:
@@ -296,7 +305,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         """
         if self.batch is not None:
             return self.completed_mask(start_ns, latency_ns) | (
-                start_ns + latency_ns >= self.to_ns + _TURN_STRAGGLER_NS
+                start_ns + latency_ns >= self.to_ns + self.drain_ns + _TURN_STRAGGLER_NS
             )
         due = (start_ns >= self.warm_until_ns) & (start_ns < self.to_ns)
         return due & self.completed_mask(start_ns, latency_ns) if self.interrupted and self.cut_short is None else due

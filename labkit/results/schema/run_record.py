@@ -233,6 +233,14 @@ class OutsideBackend(StoredModel):
     may_be_in_project: bool = False  # whether an unidentified backend may be among the project's sampled containers
 
 
+class ArmBackend(StoredModel):
+    """The server behind one arm of a load that compares HTTP backends."""
+
+    url: str
+    name: str = ""  # as in the samples and in `containers`; empty if it is unknown, as behind a proxy
+    outside: OutsideBackend | None = None  # None if it is a container of the project
+
+
 class ContainerExit(StoredModel):
     """The exit of a node's or another container during a run, from Docker's events."""
 
@@ -302,6 +310,7 @@ class RunRecord(StoredModel, Generic[B]):
     postgresql: PostgresqlInstallation | None = None
     nodes: list[ServerRoleAndSettings] = []
     outside_backend: OutsideBackend | None = None
+    arm_backends: dict[str, ArmBackend] = {}  # by arm, in place of `outside_backend`, if the workload was a dict
     containers: list[str] = []  # the sampled containers other than the nodes, and a measured `outside_backend`
     container_exits: list[ContainerExit] = []
     out_of_memory_kills: list[OutOfMemoryKill] = []
@@ -363,6 +372,7 @@ class UpdatableRunFields(TypedDict, total=False):
     postgresql: PostgresqlInstallation
     nodes: Sequence[ServerRoleAndSettings]
     outside_backend: OutsideBackend
+    arm_backends: Mapping[str, ArmBackend]
     containers: Sequence[str]
     container_exits: Sequence[ContainerExit]
     out_of_memory_kills: Sequence[OutOfMemoryKill]
