@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 import pandas as pd
 
 from labkit._internal import paths
+from labkit._internal.number_formatting import join_with_and
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import disconnection, sql
@@ -24,6 +25,7 @@ from labkit.course.own_stack.lab_project import MODES, check_commits_complete, g
 from labkit.course.own_stack.planned_kill import PlannedKill, describe_disconnections, show_result
 from labkit.course.own_stack.read_loads import ReadLoads
 from labkit.course.provenance.opened_runs import mark_runs_shown
+from labkit.course.sync_rep_waits import shows_no_waiting_commit
 from labkit.errors import BadInput, ClusterError, Declined, RunNotFound, WaitTimeout
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.load_tests import load_test
@@ -45,6 +47,9 @@ _LOWER_WRITERS = make_text_remedy(
 _SETTINGS_PENDING = (
     "The lab's replication settings are still in place. After a failover, `stack.undo_failover(discard_writes=True)` "
     "restores yours; without one, the lab's next run does."
+)
+_NO_COMMIT_AT_RISK = (
+    "With {modes}, no commit was seen at risk (waiting in `SyncRep`) before the kill, so losing no row proves nothing."
 )
 NO_LOSS_WARNING = "**Warning: the homework needs an experiment that loses rows.**"
 
@@ -255,13 +260,26 @@ class LossExperiments(ReadLoads):
 
 
 def _describe_isolated_commits(runs: Mapping[str, Run]) -> list[str]:
-    """Return a sentence on what each mode's commits did after the last disconnection; empty if no run shows it."""
+    """Say what each mode's commits did after the last disconnection, and name the kills that risked no commit."""
+    untested = [f"`{mode}`" for mode, run in runs.items() if _risked_no_commit(run, mode)]
+    if untested:  # "Synchronous commits stopped" would contradict the sentence on these modes.
+        runs = {mode: run for mode, run in runs.items() if mode == "async"}
     clauses = [
         f"{'asynchronous' if mode == 'async' else 'synchronous'} commits {verdict}"
         for mode, run in runs.items()
         if (verdict := kill_finding.judge_isolated_commits(run, mode))
     ]
-    return [f"Without a replica, {', and '.join(dict.fromkeys(clauses))}."] if clauses else []
+    sentences = [f"Without a replica, {', and '.join(dict.fromkeys(clauses))}."] if clauses else []
+    if untested:
+        sentences.append(_NO_COMMIT_AT_RISK.format(modes=join_with_and(untested)))
+    return sentences
+
+
+def _risked_no_commit(run: Run, mode: str) -> bool:
+    """Return whether a synchronous primary without replicas lost no row, and had no commit in SyncRep to lose."""
+    if mode in ("async", "keep") or not kill_finding.find_isolation_s(run):
+        return False
+    return shows_no_waiting_commit(run) and not run.audits().query("leading")["lost"].any()
 
 
 def check_streaming(stack: ComposeCluster) -> None:

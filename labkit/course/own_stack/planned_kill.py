@@ -15,6 +15,7 @@ from labkit.clusters.providers.compose import managers
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.course.own_stack.discovery import rejected_requests
 from labkit.course.own_stack.discovery.backend_api import BackendApi
+from labkit.course.sync_rep_waits import wait_for_waiting_commit
 from labkit.errors import Declined
 from labkit.kit.http_api import ApiRequest
 from labkit.results.schema.events import UserOperation
@@ -54,6 +55,13 @@ class PlannedKill:
         One that cannot be disconnected is stopped during the block in the mode "async", and otherwise keeps streaming.
         """
         return disconnect_replicas(replicas, or_stop=self.mode == "async")
+
+    def wait_for_sync_rep(self) -> None:
+        """Wait up to 15 s until pg_stat_activity shows a commit in the wait event SyncRep, and then one more second.
+
+        It returns without an error if none comes. If the primary's wait events cannot be read, it waits one second.
+        """
+        wait_for_waiting_commit(self.primary)
 
     def show(self, *outputs: object) -> None:
         """Display tables, and text as Markdown. If the cell is run again without a kill, they appear again."""

@@ -1,10 +1,15 @@
 """What lab 4 reports about the disconnections before a kill, and about the commits that followed them."""
 
+import time
+from types import SimpleNamespace
+
+import pandas as pd
 import pytest
 
 import labkit
 from labkit.clusters.waiting import wait_until
-from labkit.course import kill_finding
+from labkit.course import kill_finding, sync_rep_waits
+from labkit.course.own_stack.loss_experiments import _describe_isolated_commits
 from labkit.course.own_stack.planned_kill import describe_disconnections
 from labkit.course.sync_rep_waits import count_waiting_commits
 from labkit.metrics.server_probe import APPLICATION_NAME
@@ -61,3 +66,54 @@ def test_waits_before_the_last_disconnection_are_not_counted():
             old.kill()
     assert "SyncRep" in set(writes.run.table("waits")["wait_event"])
     assert count_waiting_commits(writes.run) == 0
+
+
+def test_the_kill_waits_for_a_slow_commit():
+    with labkit.cluster(replicas=1) as cluster:
+        old, (replica,) = cluster.primary(), cluster.replicas()
+        old.sql("CREATE TABLE slow (id int)")
+        cluster.synchronous("ANY", 1)
+        with labkit.background_load(cluster, "INSERT INTO slow SELECT 1 FROM pg_sleep(3)", vus=1) as writes:
+            writes.wait_for_acknowledged()
+            replica.disconnect()
+            sync_rep_waits.wait_for_waiting_commit(old)
+            assert len(old.sql(WAITING)) == 1
+            wait_for_stored_sample(old)
+            old.kill()
+    (sentence,) = _describe_isolated_commits({"ANY 1": writes.run})
+    assert "synchronous commits stopped" in sentence
+
+
+def test_a_kill_without_a_waiting_commit_proves_nothing_if_the_waits_were_sampled(monkeypatch):
+    monkeypatch.setattr(sync_rep_waits, "_DEADLINE_S", 0.5)
+    with labkit.cluster(replicas=1) as cluster:
+        old, (replica,) = cluster.primary(), cluster.replicas()
+        with labkit.background_load(cluster, "insert", vus=1) as writes:  # asynchronous, so that no commit waits
+            replica.disconnect()
+            sync_rep_waits.wait_for_waiting_commit(old)
+            wait_for_stored_sample(old)
+            old.kill()
+    run = writes.run
+    monkeypatch.setattr(kill_finding, "judge_isolated_commits", lambda *_: "stopped")  # as inferred from the responses
+    monkeypatch.setattr(type(run), "audits", lambda _: pd.DataFrame({"leading": [True], "lost": [lost]}))
+    lost = 0
+    (sentence,) = _describe_isolated_commits({"ANY 1": run})
+    assert "`ANY 1`, no commit was seen at risk" in sentence
+    lost = 3  # as with a backend that sets synchronous_commit = off
+    assert "at risk" not in str(_describe_isolated_commits({"ANY 1": run}))
+    lost, run.record.not_measured = 0, {old.name: {"waits": "the sessions of other roles are missing"}}
+    assert "at risk" not in str(_describe_isolated_commits({"ANY 1": run}))
+
+
+def test_the_kill_is_not_delayed_by_wait_events_that_cannot_be_read(monkeypatch):
+    pauses = []
+    monkeypatch.setattr(sync_rep_waits, "time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
+    with labkit.cluster(replicas=0) as cluster:
+        primary = cluster.primary()
+        primary.sql("CREATE ROLE plain")
+        as_plain_role = SimpleNamespace(own_session=lambda: primary.own_session(options="-c role=plain"))
+        sync_rep_waits.wait_for_waiting_commit(as_plain_role)
+        primary.sql("GRANT pg_monitor TO plain; REVOKE SELECT ON pg_stat_activity FROM PUBLIC")
+        sync_rep_waits.wait_for_waiting_commit(as_plain_role)
+    assert len(pauses) == 2
+    assert max(pauses) <= 1
