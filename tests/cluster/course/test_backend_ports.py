@@ -147,6 +147,16 @@ def test_only_a_saved_copy_sends_a_login_to_an_unidentified_server(stack, monkey
     assert seen == methods
 
 
+@pytest.mark.parametrize("status", [200, 401, 403, 404, 500])
+def test_the_status_of_every_probe_is_named(stack, monkeypatch, status):
+    with serve(lambda *_: (status, "")) as url:
+        monkeypatch.setattr(backend_location, "DEFAULT_URL", url)
+        monkeypatch.setattr(backend_location, "_STARTUP_S", 0)
+        with pytest.raises(labkit.BadInput, match=f"{url} .* status {status}") as raised:
+            backend_location.locate_backend(stack, {}, USERS, guess_login=False)
+    assert ("start it" in str(raised.value)) == (status in (200, 404))
+
+
 def test_a_backend_is_found_although_a_restart_has_emptied_its_pool(stack, start):
     restarted = start(stack, "empty-pool")
     with pytest.raises(labkit.BadInput, match="connected to the primary"):

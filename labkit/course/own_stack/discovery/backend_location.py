@@ -57,10 +57,17 @@ def locate_backend(
         search.try_clients()
     if search.location is None:
         waited = f" within {startup_s:g} s" if startup_s else ""
-        reason = f"found no backend{waited}; start it, or set url to its address"
+        reason = _explain_missing_backend(search.error_statuses, waited)
         hints = [] if "url" in given else [_NEEDS_CONNECTION]
         raise BadInput("\n    ".join([reason, *search.failures.values(), *hints]))
     return search.location
+
+
+def _explain_missing_backend(error_statuses: Mapping[str, int], waited: str) -> str:
+    if not error_statuses:
+        return f"found no backend{waited}; start it, or set url to its address"
+    servers = (f"{url} responded to every probe with status {status}" for url, status in error_statuses.items())
+    return f"could not identify the backend{waited}: {', and '.join(servers)}; set url to the backend's address"
 
 
 class _BackendSearch:
@@ -82,6 +89,7 @@ class _BackendSearch:
         self._may_guess_login = guess_login
         self.location: _Location | None = None
         self.failures: dict[str, str] = {}
+        self.error_statuses: dict[str, int] = {}  # of the servers that hide which routes exist, as a global login does
 
     def poll(self) -> bool:
         """Try each address once, and set `location`. Return whether the search is over. Raises BadInput."""
@@ -124,20 +132,32 @@ class _BackendSearch:
     def _identify(self, url: str) -> _Location | None:
         """Return a server's routes if GET requests show that it is a backend for users."""
         routes: dict[str, Route] = {}
+        statuses: set[int] = set()
         self._responding.pop(url, None)
+        self.error_statuses.pop(url, None)
         try:
             routes = _fetch_routes_of_url(url, self._given.get("openapi_path"))
-            paths, is_known = _choose_paths(url, routes, self._given, self._users)
+            paths, is_known = _choose_paths(url, routes, self._given, self._users, statuses)
         except LabkitError as error:
             self.failures[url] = str(error)
             if "url" in self._given and isinstance(error, LoadError):  # It may respond only on its own routes.
                 self.location = _list_paths(url, routes, self._users)[""], routes
             return None
         self._responding[url] = paths, routes
-        self.failures[url] = f"{url} does not seem to serve this project's users"
-        if not routes:
-            self.failures[url] += f": {NO_DOCUMENT}"
+        self._record_doubt(url, statuses, has_document=bool(routes))
         return (paths, routes) if is_known else None
+
+    def _record_doubt(self, url: str, statuses: set[int], *, has_document: bool) -> None:
+        """Record what to say of a responding server if the search ends without a backend."""
+        common_status = min(statuses) if len(statuses) == 1 else 0
+        if common_status >= 400 and common_status != 404:
+            self.error_statuses[url] = common_status
+            self.failures.pop(url, None)
+            return
+        status = f" (every probe got status {common_status})" if common_status else ""
+        self.failures[url] = f"{url} does not seem to serve this project's users{status}"
+        if not has_document:
+            self.failures[url] += f": {NO_DOCUMENT}"
 
     def _find_hidden_routes(self) -> _Location | None:
         """Return the last resort: the likely routes of a server on port 8080 whose login hides which routes exist."""
@@ -156,14 +176,17 @@ def _fetch_routes_of_url(url: str, document_path: str | None) -> dict[str, Route
 
 
 def _choose_paths(
-    url: str, routes: dict[str, Route], given: Mapping[str, Any], users: pd.DataFrame
+    url: str, routes: dict[str, Route], given: Mapping[str, Any], users: pd.DataFrame, statuses: set[int]
 ) -> tuple[dict[str, str], bool]:
-    """Return the likeliest parameters `url` and `*_path`, and whether the server is known to be a backend."""
+    """Return the likeliest parameters `url` and `*_path`, and whether the server is known to be a backend.
+
+    Adds the status of each probe to `statuses`.
+    """
     api, choices = http(url), _list_paths(url, routes, users)
     for prefix, paths in choices.items():
-        if _serves(api, prefix, paths, users):
+        if _serves(api, prefix, paths, users, statuses):
             return paths, True
-    is_known = "url" in given or has_user_routes(routes) or _serves(api, "", given, users)
+    is_known = "url" in given or has_user_routes(routes) or _serves(api, "", given, users, statuses)
     return next(iter(choices.values())), is_known
 
 
@@ -199,13 +222,15 @@ def _list_paths(url: str, routes: Mapping[str, Route], users: pd.DataFrame) -> d
     }
 
 
-def _serves(api: HttpApi, prefix: str, paths: Mapping[str, str], users: pd.DataFrame) -> bool:
+def _serves(api: HttpApi, prefix: str, paths: Mapping[str, str], users: pd.DataFrame, statuses: set[int]) -> bool:
     """Return whether a read gets another status than an unknown path does, and no web page."""
     if (unknown := probe(api.get(f"{prefix}/labkit-unknown/route")).status) in (502, 503):
         raise LoadError(f"{api.origin.url} responds with status {unknown}")
+    statuses.add(unknown)
     for name, query in {"get_path": "", "search_path": "?first_name=Zzqx&firstName=Zzqx"}.items():
         with contextlib.suppress(KeyError, BadInput):
             response = probe(api.get(paths[name] + query, users.head(1)))
+            statuses.add(response.status)
             if response.status not in (unknown, 301, 302, 404) and not (response.ok and response.text[:1] == "<"):
                 return True
     return False
