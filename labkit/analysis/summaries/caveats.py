@@ -11,7 +11,6 @@ from labkit._internal.number_formatting import (
     format_duration,
     format_number,
     format_quantity,
-    format_relative_change,
 )
 from labkit.analysis import frames
 from labkit.analysis.formatting import format_arm_with_article
@@ -38,6 +37,12 @@ from labkit.results.store import Run
 
 _MAX_PHRASE_CHARS = 140  # length limit for a warning that quotes a server's error message
 SHARED_CPU_TAG = "shared CPU"
+_LITTLES_LAW_TAG, _TOO_SHORT_TAG = "short rounds", "too short"
+SHORT_LOAD_TAGS = (_LITTLES_LAW_TAG, _TOO_SHORT_TAG)
+_UNSTEADY_LOAD = (
+    "The load{names} was probably too short for a steady state: measure for longer (`duration_s`), or use fewer "
+    "virtual users"
+)
 _SLOW_WRITE_LOG = (
     "labkit's write log slowed the load, because the data folder is slow: put the clone on a local disk (on Windows, "
     "in WSL2's home folder), or set `LABKIT_DATA=~/labkit-data` (for the lab's container, in its `environment` in "
@@ -136,23 +141,46 @@ def collect_load_warnings(run: Run) -> list[Caveat]:
         )
         for row in iter_rows(frames.piled_up(run))
     ]
-    law_violations = [
-        Caveat(
-            phrase=f"Little's law is off by {format_relative_change(row.deviation_percent / 100)} "
-            f"for {row.workload} on {format_arm_with_article(row.arm)}: the load may be too short",
-            tag="short rounds",
-        )
-        for row in iter_rows(frames.littles_law(run))
-        if not row.ok and finite_or_none(row.deviation_percent) is not None
-    ]
-    if any(block.hanging for block in read_measured_blocks(run)):
-        law_violations = []  # The law needs a steady state, and longer rounds would not end the hang.
-    warnings += _warn_about_too_short_test(run) or law_violations[:1]
+    warnings += _warn_about_too_short_test(run) or _warn_about_littles_law(run)
     return warnings + warn_about_failed_requests(run) + warn_about_busy_generator(run)
 
 
+def _warn_about_littles_law(run: Run) -> list[Caveat]:
+    """Name the loads that violate Little's law, which usually means that they did not reach a steady state."""
+    if any(block.hanging for block in read_measured_blocks(run)):
+        return []  # The law needs a steady state, and longer rounds would not end the hang.
+    checks = list(iter_rows(frames.littles_law(run)))
+    short = [row for row in checks if not row.ok and finite_or_none(row.deviation_percent) is not None]
+    if not short:
+        return []
+    names = " and".join(f" of {row.workload} on {format_arm_with_article(row.arm)}" for row in short)
+    return [Caveat(phrase=_UNSTEADY_LOAD.format(names=names if len(short) < len(checks) else ""), tag=_LITTLES_LAW_TAG)]
+
+
+def describe_short_loads(runs: Sequence[Run]) -> str:
+    """Return one phrase for all of the runs whose warnings have one of `SHORT_LOAD_TAGS`."""
+    warned = [(run, warning) for run in runs for warning in run.answer.doubts if warning.tag in SHORT_LOAD_TAGS]
+    if len({warning.phrase for _, warning in warned}) == 1:
+        return warned[0][1].phrase
+    phrase = _UNSTEADY_LOAD.format(names="")
+    if overlong := [found[0] for run, _ in warned if (found := _find_overlong_latency(run))]:
+        longest_s = max(overlong)
+        phrase += f". The longest latency, about {format_duration(1e3 * longest_s)}, needs {math.ceil(2 * longest_s)} s"
+    return phrase
+
+
 def _warn_about_too_short_test(run: Run) -> list[Caveat]:
-    """Warn if serving every user once takes longer than both the warm-up and the measured part.
+    """Warn if serving every user once takes longer than both the warm-up and the measured part."""
+    if (found := _find_overlong_latency(run)) is None:
+        return []
+    latency_s, rounds = found
+    cause = f"The test was too short for its latency of about {format_duration(1e3 * latency_s)}"
+    advice = f"measure for {math.ceil(2 * latency_s)} s{' per round' if rounds > 1 else ''}"
+    return [Caveat(phrase=f"{cause}: {advice}, or use fewer virtual users", tag=_TOO_SHORT_TAG)]
+
+
+def _find_overlong_latency(run: Run) -> tuple[float, int] | None:
+    """Return the seconds that serving every user once takes, and the rounds, of the first load that is shorter.
 
     That time comes from Little's law, because the recorded latencies of such a test can miss most of the queue.
     """
@@ -165,10 +193,8 @@ def _warn_about_too_short_test(run: Run) -> list[Caveat]:
         if facts.think_s and not facts.cut_short:  # After a long think time, the estimate is mostly rounding error.
             latency_s = min(latency_s, block.slowest_ms / 1e3)
         if latency_s > max(block.measured_s, (facts.warm_until_ns - facts.from_ns) / 1e9):
-            cause = f"The test was too short for its latency of about {format_duration(1e3 * latency_s)}"
-            advice = f"measure for {math.ceil(2 * latency_s)} s{' per round' if len(blocks) > 1 else ''}"
-            return [Caveat(phrase=f"{cause}: {advice}, or use fewer virtual users", tag="too short")]
-    return []
+            return latency_s, len(blocks)
+    return None
 
 
 def describe_errors(errors: int, unknown: int, requests: int, target: str = "") -> str:

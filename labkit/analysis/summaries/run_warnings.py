@@ -9,7 +9,7 @@ from typing import NamedTuple
 from labkit._internal.number_formatting import format_min_to_max, format_percent
 from labkit.analysis.formatting import describe_validity_problems
 from labkit.analysis.frames.host_cpu import describe_disturbed_turns, name_other_programs, summarize_cpu_interference
-from labkit.analysis.summaries.caveats import SHARED_CPU_TAG
+from labkit.analysis.summaries.caveats import SHARED_CPU_TAG, SHORT_LOAD_TAGS, describe_short_loads
 from labkit.analysis.summaries.run_conditions import CONCURRENT_LOAD, describe_conditions
 from labkit.results.schema.answer import format_condition
 from labkit.results.store import Run
@@ -67,12 +67,14 @@ def _name_runs(names: Sequence[str], total: int) -> str:
 
 
 def _list_warnings(run: Run, all_runs: Sequence[Run]) -> list[tuple[str, str]]:
-    """List the keys and texts of a run's warnings. The one about other programs has the figures of all runs."""
+    """List the keys and texts of a run's warnings. Those on other programs and short loads cover all runs."""
     answer = run.answer
     warnings = [_with_key(text) for text in describe_validity_problems(answer.problems)]
     for warning in answer.doubts:
         if warning.tag == SHARED_CPU_TAG and not describe_disturbed_turns(run, run.blocks):
             warnings.append((warning.tag, _describe_shared_cpu(all_runs)))
+        elif warning.tag in SHORT_LOAD_TAGS:
+            warnings.append(("short load", f"{describe_short_loads(all_runs)}."))
         else:
             warnings.append(_with_key(f"{warning.phrase}."))
     return warnings

@@ -11,6 +11,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 import labkit
+from labkit.analysis.summaries.run_warnings import group_warnings
 
 pytestmark = pytest.mark.slow
 
@@ -130,6 +131,19 @@ def test_a_test_too_short_for_its_latency_advises_a_duration_that_is_enough(tmp_
     run, warnings = measure(advised_s)
     assert not warnings
     assert latency_s == pytest.approx(20, rel=0.03) == run.table().p50_ms.item() / 1e3
+
+
+def test_the_loads_that_were_too_short_share_one_warning(tmp_path):
+    def measure(vus, recorded_vus):
+        return store_load(tmp_path, simulate_requests(ServerModel(1, 0.02), 5, vus=vus), 0, 5, vus=recorded_vus)
+
+    runs = {"a": measure(2, 3), "steady": measure(2, 2), "b": measure(2, 4), "queued": measure(1000, 1000)}
+    for names, short in ((list(runs), "a; b; queued"), (["a", "steady", "b"], "a; b")):
+        warnings = group_warnings({name: runs[name] for name in names})
+        (warning,) = [each for each in warnings if "too short" in each.text]
+        assert warning.runs == short
+        assert "`duration_s`" in warning.text
+        assert ("longest latency" in warning.text) == ("queued" in names)
 
 
 def test_a_threshold_counts_each_timeout_once(tmp_path):
