@@ -8,18 +8,38 @@ from dataclasses import dataclass
 from markupsafe import Markup
 
 from labkit._internal.number_formatting import finite_or_none, format_number, format_value_interval
-from labkit.analysis.charts.markup import Chart, Tone, format_css_position, render_legend, render_titled_figure, tag
+from labkit.analysis.charts.markup import (
+    COLOURS,
+    Chart,
+    Tone,
+    format_css_position,
+    render_legend,
+    render_titled_figure,
+    tag,
+)
 from labkit.analysis.charts.scales import Axis, Scale
 
 
 @dataclass(frozen=True)
 class Segment:
-    """One segment of a stacked bar or one phase of a phase chart. `text` is its formatted value."""
+    """One segment of a stacked bar or one phase of a phase chart. `text` is its formatted value.
+
+    In a bar, the hex code `colour` replaces `tone`, for a chart with more segments than there are tones.
+    """
 
     name: str
     value: float
     text: str = ""
     tone: Tone = "grey"
+    colour: str = ""
+
+    @property
+    def fill(self) -> str:
+        return self.colour or COLOURS[self.tone]
+
+    @property
+    def css(self) -> str:
+        return f"--c:{self.colour};" if self.colour else ""
 
 
 @dataclass(frozen=True)
@@ -55,7 +75,8 @@ class BarChart(Chart):
 
     def html(self) -> Markup:
         scale = self.compute_scale()
-        legend = render_legend((part.name, part.tone) for bar in self.bars for part in bar.parts)
+        parts = [part for bar in self.bars for part in bar.parts]
+        legend = render_legend(((part.name, part.tone) for part in parts), {part.name: part.css for part in parts})
         rows = tag("div.rows", [_render_bar(bar, scale) for bar in self.bars])
         return render_titled_figure("bars", self.title, rows, legend, hint=self.hint)
 
@@ -67,7 +88,7 @@ def _render_bar(bar: Bar, scale: Scale) -> Markup:
         left = scale.to_axis_fraction(start)
         position = format_css_position(left=left, width=scale.to_axis_fraction(start + part.value) - left)
         tooltip = f"{part.name}: {part.text or format_number(part.value)}"
-        shapes.append(tag(f"i.{part.tone}", style=position, title=tooltip))
+        shapes.append(tag(f"i.{part.tone}", style=part.css + position, title=tooltip))
         start += part.value
     if low is not None and high is not None:
         position = format_css_position(

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
 
 from labkit._internal.number_formatting import format_percent, format_quantity, format_two_significant_digits
 from labkit.analysis.charts.bars import Bar, BarChart, Segment
-from labkit.analysis.charts.markup import Tone
+from labkit.analysis.charts.markup import COLOURS, Tone
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames import containers
 from labkit.analysis.frames.load_groups import RunsByTitle
@@ -19,6 +22,9 @@ _GENERATOR, _PROXY, _SERVICE = "load generator", "Docker's proxy", "HTTP service
 _REST, _IDLE = "everything else", "idle"
 _FIXED_TONES: dict[str, Tone] = {_GENERATOR: "purple", _PROXY: "sky", _SERVICE: "yellow", _REST: "grey", _IDLE: "pale"}
 _SERVER_TONES: tuple[Tone, ...] = ("blue", "red", "green", "yellow")
+_CHANNEL_LEVELS = range(50, 191, 20)  # without the extremes, which glare beside the tones
+_LUMA_WEIGHTS, _DISTANCE_WEIGHTS = (0.3, 0.59, 0.11), (3, 4, 2)  # of red, green and blue
+_VISIBLE_LUMA = 65, 190  # on a white and on a dark background
 
 
 def build_cpu_shares_chart(runs: RunsByTitle) -> BarChart:
@@ -28,13 +34,34 @@ def build_cpu_shares_chart(runs: RunsByTitle) -> BarChart:
     hidden = {DOCKER_PROXY, *containers.list_idle_containers([load.run for load in loads])}
     nodes = sorted({node for load in loads for node in load.nodes}, key=str.lower)
     others = sorted({name for load in loads for name in load.server_cores} - {*nodes, *hidden})
-    tones = dict(zip([*nodes, *others], itertools.cycle(_SERVER_TONES)))
-    bars = [_build_bar(label_load(name, load), load, tones) for name, load in named]
+    has_service = any(load.cpu and load.cpu.service for load in loads)
+    servers = _colour_servers([*nodes, *others], has_service=has_service)
+    bars = [_build_bar(label_load(name, load), load, servers) for name, load in named]
     cores = sorted({load.cpu.cores for load in loads if load.cpu})
     hint = _describe_outside_processes(loads)
     machine = "Docker's virtual machine" if hint else "the machine"
     size = format_quantity(cores[0], "core") if len(cores) == 1 else "cores"
     return BarChart(f"Who used the {size} of {machine}", bars, hint, most=max(cores, default=1))
+
+
+def _colour_servers(names: Sequence[str], *, has_service: bool) -> dict[str, Segment]:
+    """Return an empty segment for each node and container, in a colour that nothing else in the chart has."""
+    tones = [tone for tone in _SERVER_TONES if not (has_service and tone == _FIXED_TONES[_SERVICE])]
+    segments = {name: Segment(name, 0.0, tone=tone) for name, tone in zip(names, tones, strict=False)}
+    further = zip(names[len(tones) :], _generate_further_colours(), strict=False)
+    return segments | {name: Segment(name, 0.0, colour=colour) for name, colour in further}
+
+
+def _generate_further_colours() -> Iterator[str]:
+    """Yield hex codes, each as far as possible from the tones and from the earlier ones."""
+    grid = np.array(list(itertools.product(_CHANNEL_LEVELS, repeat=3)))
+    luma = grid @ _LUMA_WEIGHTS
+    candidates = grid[(luma >= _VISIBLE_LUMA[0]) & (luma <= _VISIBLE_LUMA[1])]
+    used = [list(bytes.fromhex(colour.removeprefix("#"))) for colour in COLOURS.values()]
+    while True:
+        distances = (candidates[:, np.newaxis] - used) ** 2 @ _DISTANCE_WEIGHTS
+        used.append(candidates[distances.min(axis=1).argmax()].tolist())
+        yield f"#{bytes(used[-1]).hex()}"
 
 
 def _describe_outside_processes(loads: Sequence[LoadUsage]) -> str:
@@ -51,22 +78,23 @@ def label_load(name: str, load: LoadUsage) -> str:
     return name if name.startswith(load.workload) else f"{load.workload}, {name}"
 
 
-def _build_bar(label: str, load: LoadUsage, tones: Mapping[str, Tone]) -> Bar:
+def _build_bar(label: str, load: LoadUsage, servers: Mapping[str, Segment]) -> Bar:
     if quota := _describe_quotas(load):
         label += f" ({quota})"
     if (cpu := load.cpu) is None:
         return Bar(label, None, "not measured")
-    used = {name: load.server_cores[name] for name in tones if name in load.server_cores}
+    used = {name: load.server_cores[name] for name in servers if name in load.server_cores}
     if load.is_generator_on_machine:
         proxy = load.server_cores.get(DOCKER_PROXY, 0.0)
         used |= {_SERVICE: cpu.service or 0.0, _GENERATOR: cpu.generator, _PROXY: proxy}
     busy = cpu.cores - cpu.idle
     # The machine counts its CPU time in ticks, so the processes' exact times can add up to slightly more.
     scale = min(1.0, busy / sum(used.values())) if any(used.values()) else 1.0
-    used = {name: cores * scale for name, cores in used.items() if cores or name in tones}
+    used = {name: cores * scale for name, cores in used.items() if cores or name in servers}
     used |= {_REST: max(busy - sum(used.values()), 0.0), _IDLE: cpu.idle}
+    segments = {name: Segment(name, 0.0, tone=tone) for name, tone in _FIXED_TONES.items()} | dict(servers)
     parts = [
-        Segment(name, cores, f"{format_two_significant_digits(cores)} cores", tones.get(name) or _FIXED_TONES[name])
+        replace(segments[name], value=cores, text=f"{format_two_significant_digits(cores)} cores")
         for name, cores in used.items()
     ]
     return Bar(label, float(cpu.cores), f"{format_percent(busy / cpu.cores)} busy", parts=parts)

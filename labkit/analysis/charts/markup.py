@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -62,9 +62,13 @@ def render_titled_figure(
     return tag(f"figure.{kind}", caption, *content, **attributes)
 
 
-def render_legend(entries: Iterable[tuple[str, str]]) -> Markup:
-    """Build a legend from pairs of a name and the CSS classes of its swatch, listing each name once."""
-    keys = [tag("span", tag(f"i.{kind}"), name, data_name=name) for name, kind in dict(entries).items() if name]
+def render_legend(entries: Iterable[tuple[str, str]], styles: Mapping[str, str] | None = None) -> Markup:
+    """Build a legend from pairs of a name and its swatch's CSS classes, each name once. `styles` has inline styles."""
+    keys = [
+        tag("span", tag(f"i.{kind}", style=(styles or {}).get(name)), name, data_name=name)
+        for name, kind in dict(entries).items()
+        if name
+    ]
     return tag("div.legend", keys) if keys else Markup()
 
 

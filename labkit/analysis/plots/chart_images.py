@@ -96,7 +96,7 @@ def _draw_bars(chart: BarChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
         value, low, high = (finite_or_none(number) for number in (bar.value, bar.low, bar.high))
         left = 0.0
         for part in bar.parts or [Segment(bar.label, value or 0.0, tone=bar.tone)]:
-            ax.barh(index, part.value, 0.36, left, color=COLOURS[part.tone], edgecolor="white", linewidth=0.5)
+            ax.barh(index, part.value, 0.36, left, color=part.fill, edgecolor="white", linewidth=0.5)
             left += part.value
         if low is not None and high is not None:
             ax.plot([low, high], [index, index], color="black", linewidth=1, marker="|")
@@ -105,7 +105,7 @@ def _draw_bars(chart: BarChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
         ax.text(0, index - 0.22, textwrap.fill(label, line_chars * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
     ax.set(xlim=(0, chart.compute_scale().high * 1.01), ylim=(len(chart.bars) - 0.7, -0.7))
     ax.set_axis_off()
-    return {part.name: Patch(color=COLOURS[part.tone]) for bar in chart.bars for part in bar.parts}
+    return {part.name: Patch(color=part.fill) for bar in chart.bars for part in bar.parts}
 
 
 def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Artist]:

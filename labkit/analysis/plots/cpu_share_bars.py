@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
+
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
 from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
-from labkit.analysis.charts.markup import COLOURS
 from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.plots.over_time import create_pyplot_figure
@@ -27,14 +28,16 @@ def cpu_shares(runs: RunsByTitle, *, figsize: FigureSize = None) -> Figure:
     which the load generator runs. `frames.saturation` names each load's limit. Raises BadInput if a run has no load.
     """
     chart = build_cpu_shares_chart(runs)
-    figure = create_pyplot_figure(choose_figure_size(figsize, 8.0, 1.6 + 0.6 * len(chart.bars)))
+    legend_rows = math.ceil(len({part.name for bar in chart.bars for part in bar.parts}) / _LEGEND_COLUMNS)
+    height_in = 1.6 + 0.6 * len(chart.bars) + 0.2 * max(0, legend_rows - 3)
+    figure = create_pyplot_figure(choose_figure_size(figsize, 8.0, height_in))
     with style_context():
         ax, legend = figure.subplots(), {}
         for position, bar in enumerate(chart.bars):
             left = 0.0
             for part in bar.parts:
-                ax.barh(position, part.value, _BAR_HEIGHT, left, color=COLOURS[part.tone], label=part.name)
-                legend[part.name] = Patch(color=COLOURS[part.tone])
+                ax.barh(position, part.value, _BAR_HEIGHT, left, color=part.fill, label=part.name)
+                legend[part.name] = Patch(color=part.fill)
                 left += part.value
             label = wrap_text(f"{bar.label}: {bar.text}", _LABEL_CHARS)
             ax.text(0, position - _BAR_HEIGHT * 0.6, label, va="bottom", size=scale_font(SMALL_FONT_PT))

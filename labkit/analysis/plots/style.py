@@ -207,8 +207,11 @@ def node_style(node: str, number: int | None = None) -> dict[str, Any]:
     `number` comes from `containers.number_lines`. It distinguishes the names other than pg1, pg2 and so on.
     """
     if number is None or re.fullmatch(r"pg\d+", node):
-        number = (int("".join(filter(str.isdigit, node)) or 1) - 1) % len(_SERVER_STYLES)
-    colour, dashes = _NON_SERVER_STYLES.get(node) or LINE_STYLES[number % len(LINE_STYLES)]
+        number = (int("".join(filter(str.isdigit, node)) or 1) - 1) % len(LINE_STYLES)
+    repeats, index = divmod(number, len(LINE_STYLES))
+    colour, dashes = _NON_SERVER_STYLES.get(node) or LINE_STYLES[index]
+    if repeats and node not in _NON_SERVER_STYLES:  # The colour is taken, so use a dash with two or more dots.
+        return {"color": adapt_colour(colour), "linestyle": (0, (4, 1, *(1, 1) * (repeats + 1)))}
     return {"color": adapt_colour(colour), "linestyle": dashes}
 
 
