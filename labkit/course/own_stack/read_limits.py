@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
-from labkit.analysis.frames.load_usage import LoadUsage, list_load_usages
+from labkit.analysis.frames.load_usage import DOCKER_PROXY, LoadUsage, list_load_usages
 from labkit.analysis.frames.outside_backend import list_backend_processes
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.frames.saturation_rules import OTHER_PROGRAMS, Saturation, find_saturation
@@ -68,7 +68,7 @@ class ReadLimits:
         return list(sentences.values())
 
     def summarize(self) -> str:
-        """Name the limits in one sentence, with the queries that scan a large table, after any cause of failures."""
+        """Name the limits in one sentence, with the needless costs of requests, after any cause of failures."""
         by_limit = group_by(self._limits, lambda key: _name_limit(self._limits[key]))
         clauses = [f"{limit}{self._name_loads(keys)}" for limit, keys in by_limit.items() if limit]
         parts = [f"The limit was probably {', and '.join(clauses)}"] if clauses else []
@@ -76,6 +76,8 @@ class ReadLimits:
             reason = f": {self._limits[unknown[0]].evidence}" if not clauses else ""
             parts.append(f"{'it' if clauses else 'The limit'} is unknown{self._name_loads(unknown)}{reason}")
         parts += [f"{query} scans a large table" for query in request_costs.list_scanning_queries(self._facts)]
+        if connecting := request_costs.name_connecting_queries(self._facts):
+            parts.append(f"the backend opens a connection for each request of {connecting}")
         parts += self._describe_unmeasured_backends()
         return " ".join([*self._describe_failure_causes(), "; ".join(parts) + "."])
 
@@ -126,5 +128,12 @@ def _suggest_remedy(limit: Saturation, usage: LoadUsage, *, scans_table: bool) -
         case "generator":
             return "more load generators, which the option `processes` of `load_test` starts"
         case "machine" if limit.node != OTHER_PROGRAMS:
-            return "replicas with CPU of their own" if is_node else "more cores"
+            return "replicas with CPU of their own" if is_node else _suggest_more_cores(limit.node, usage)
     return ""
+
+
+def _suggest_more_cores(consumer: str, usage: LoadUsage) -> str:
+    """Name the remedy for a full machine whose largest consumer is no node. One worker cannot use a second core."""
+    if consumer in usage.server_cores and consumer != DOCKER_PROXY:
+        return f"more cores, and more worker processes in {consumer} unless it can already use them"
+    return "more cores"

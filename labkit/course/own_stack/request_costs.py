@@ -21,6 +21,13 @@ def list_scanning_queries(facts: FactsByStep) -> list[str]:
     return list(_select_costs(facts, SCANNED_ROWS, MIN_SCANNED_ROWS))
 
 
+def name_connecting_queries(facts: FactsByStep) -> str:
+    """Name the queries for whose every request the backend opens a connection; "" if there are none."""
+    connecting = _select_costs(facts, SESSIONS, _MIN_SESSIONS)
+    names = [query + _name_only_step(by_step, facts) for query, by_step in connecting.items()]
+    return join_with_and(names) if names else ""
+
+
 def describe_costs(facts: FactsByStep) -> Iterator[str]:
     """Yield a sentence for each query that scans a large table, and one if requests open connections."""
     counted = _select_costs(facts, COUNTED_ROWS, MIN_SCANNED_ROWS)
@@ -30,8 +37,7 @@ def describe_costs(facts: FactsByStep) -> Iterator[str]:
             f"{query} scans a large table{_name_only_step(rows_by_step, facts)}{rows} "
             "(`pg_stat_user_tables.seq_tup_read`). Check its index."
         )
-    if connecting := _select_costs(facts, SESSIONS, _MIN_SESSIONS):
-        names = join_with_and(query + _name_only_step(by_step, facts) for query, by_step in connecting.items())
+    if names := name_connecting_queries(facts):
         yield (
             f"The backend opens a connection for each request of {names} (`pg_stat_database.sessions`). A pool would "
             "save that work. The nodes' load reads too low, because it misses such short-lived processes."

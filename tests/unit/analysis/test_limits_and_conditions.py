@@ -1,14 +1,19 @@
 """How cpusets, throttled periods, stolen time and observed facts affect the named limit, on a machine of 16 cores."""
 
 import pytest
+from bs4 import BeautifulSoup
 from fixtures.run_records import a_host_cpu
 from fixtures.synthetic_runs import ARMS, sample_of
 
 import labkit
+from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.frames.host_cpu import was_disturbed_by_programs
 from labkit.analysis.frames.saturation_rules import describe_saturated_container
+from labkit.analysis.plots.style import node_style
 from labkit.analysis.summaries.run_conditions import describe_virtual_machine
 from labkit.clusters.providers.docker.container_limits import parse_cpuset
+from labkit.course.own_stack import read_comparison
+from labkit.course.own_stack.read_check import SESSIONS
 from labkit.course.own_stack.read_limits import ReadLimits
 from labkit.results.schema import ServerRoleAndSettings
 from labkit.results.schema.run_record import ContainerExit, ContainerLimits
@@ -100,6 +105,37 @@ def test_neither_stolen_time_nor_a_concurrent_load_is_other_programs(make_load, 
     finding = ReadLimits({"before": {"get-user": run}}).summarize()
     assert {"programs" in text, "programs" in finding, was_disturbed_by_programs(run)} == {consumer == "others"}
     assert ("concurrent load" in text) == (consumer == "lab")
+
+
+@pytest.mark.parametrize("consumer", ["api", "docker-proxy", "db"])
+def test_a_backend_that_fills_the_machine_may_need_more_workers(make_load, consumer):
+    cpu = LAPTOP.with_changes(idle=0.0, servers={"db": 0.5, consumer: 15.0})
+    run = make_load({"db": use(0.5), consumer: use(15)}, host_cpu=cpu)
+    (advice,) = ReadLimits({"before": {"get-user": run}}).list_explanations()
+    assert ("worker processes" in advice) == (consumer == "api")
+
+
+@pytest.mark.parametrize(("sessions", "ending"), [(1.0, "each request of get-user."), (0.0, "before the move.")])
+def test_the_finding_names_a_connection_for_each_request(make_load, sessions, ending):
+    runs = {"before": make_load({"db": use(1)}), "after": make_load({"db": use(1)})}
+    assert "opens a connection" not in ReadLimits({"before": {"get-user": runs["before"]}}).summarize()
+    for run, per_request in zip(runs.values(), (1.0, sessions), strict=True):
+        run.update(**{read_comparison._FACTS_FIELD: {SESSIONS: {"get-user": per_request}}})
+    assert ReadLimits({step: {"get-user": run} for step, run in runs.items()}).summarize().endswith(ending)
+
+
+@pytest.mark.parametrize("node_count", [1, 3, 25])
+def test_each_entry_of_the_cpu_bars_has_its_own_colour(make_load, node_count):
+    nodes = ["db", *(f"replica{number}" for number in range(1, node_count))]
+    servers = dict.fromkeys([*nodes, "backend", "nginx", "redis"], 0.3)
+    cpu = LAPTOP.with_changes(servers=servers | {"docker-proxy": 0.1}, service=0.2, idle=5.0)
+    run = make_load(dict.fromkeys(servers, use(0.3)), host_cpu=cpu)
+    roles = [ServerRoleAndSettings(name=name, role="replica", settings={}) for name in nodes[1:]]
+    run.update(nodes=[*run.record.nodes, *roles], containers=["backend", "nginx", "redis"])
+    chart = build_cpu_shares_chart(run)
+    swatches = BeautifulSoup(chart.html(), "html.parser").select(".legend i")
+    assert len({part.fill for part in chart.bars[0].parts}) == len(set(map(str, swatches))) == len(servers) + 5
+    assert len({str(node_style(name, number)) for number, name in enumerate(servers)}) == len(servers)
 
 
 @pytest.mark.parametrize("exited", ["db", "cron"])
