@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
-from labkit.clusters.capabilities import SupportsUsageMetrics
-from labkit.metrics.probe import Reading
+from labkit.clusters.capabilities import ResourceUsage, SupportsUsageMetrics
 from labkit.metrics.server_probe import ResourceUsageProbe
 
 
@@ -23,9 +22,8 @@ class ContainerProbe(ResourceUsageProbe):
         self.control = control
         self._thread = ThreadPoolExecutor(1, "labkit-container-probe")
 
-    async def read(self) -> list[Reading]:
-        read_usage = super().read
-        return await asyncio.wrap_future(self._thread.submit(lambda: asyncio.run(read_usage())))
+    async def _read_usage(self) -> ResourceUsage:
+        return await asyncio.wrap_future(self._thread.submit(self.control.read_resource_usage))
 
     def close(self) -> None:
         self._thread.shutdown(wait=False)

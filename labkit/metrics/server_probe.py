@@ -17,7 +17,7 @@ from typing import Any, cast
 import psycopg
 
 from labkit.clusters import sql, subscriptions
-from labkit.clusters.capabilities import NodeControl, SupportsOnDemandUsageMetrics, SupportsUsageMetrics
+from labkit.clusters.capabilities import NodeControl, ResourceUsage, SupportsOnDemandUsageMetrics, SupportsUsageMetrics
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.replica_lag import match_replication_rows
@@ -113,12 +113,14 @@ class ResourceUsageProbe(DescriptiveProbe):
             return True
         return not await asyncio.to_thread(cast(NodeControl, self._control).running)
 
+    async def _read_usage(self) -> ResourceUsage:
+        if self._on_demand is None:
+            return self._control.read_resource_usage()
+        # Use a thread, so that a slow Docker call does not block the other probes.
+        return await asyncio.to_thread(self._on_demand.read_fresh_resource_usage)
+
     async def read(self) -> list[Reading]:
-        if self._on_demand is not None:
-            # Use a thread, so that a slow Docker call does not block the other probes.
-            usage = await asyncio.to_thread(self._on_demand.read_fresh_resource_usage)
-        else:
-            usage = self._control.read_resource_usage()
+        usage = await self._read_usage()
         for name, reason in usage.failures.items():
             if USAGE_METRICS[name] not in self.not_measured:
                 self.add_failure(_FIGURES_OF_FIELDS[name], [USAGE_METRICS[name]], reason)

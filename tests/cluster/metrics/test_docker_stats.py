@@ -16,9 +16,11 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.container import ContainerServer
 from labkit.clusters.providers.docker.provider import DockerProvider
-from labkit.clusters.providers.docker.stats import STALE_AFTER_S
+from labkit.clusters.providers.docker.stats import STALE_AFTER_S, parse_usage
+from labkit.clusters.providers.docker.task_reader import _is_visible_locally
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
+from labkit.errors import ClusterError
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 NAME = f"stats-{os.getpid()}"
@@ -55,7 +57,7 @@ def docker_stats(column: str) -> list[float]:
 
 
 def next_reading(control: ContainerServer) -> tuple[float, ResourceUsage]:
-    """Wait for the engine's next reading, sent once a second. Return its arrival time and the reading."""
+    """Wait for the next reading, which a stream sends once a second. Return its arrival time and the reading."""
     old = control.read_resource_usage()
     wait_until(lambda: control.read_resource_usage() != old, 30, "another reading")
     return time.monotonic(), control.read_resource_usage()
@@ -128,6 +130,33 @@ def test_on_demand_container_usage_is_newer_than_the_request_for_it(
     fresh = control.read_fresh_resource_usage()
     assert streamed.read_at_ns < requested_ns < fresh.read_at_ns
     assert fresh.cpu_s >= streamed.cpu_s
+
+
+def test_cgroup_files_continue_the_engines_counters_after_a_restart_and_a_partition(
+    node: Node, control: ContainerServer
+) -> None:
+    def check_files() -> None:
+        control.read_fresh_resource_usage()
+        before = parse_usage(control._engine.read_container_stats(control.container()))
+        reading = control._stats.read_files()
+        after = parse_usage(control._engine.read_container_stats(control.container()))
+        assert reading
+        for field in ("cpu_s", "read_bytes", "written_bytes", "received_bytes", "sent_bytes", "throttled_s"):
+            low, ours, high = (getattr(usage, field) for usage in (before, parse_usage(reading[0]), after))
+            assert ours is None if high is None else (low or 0) <= (ours or 0) <= high, field
+
+    if not _is_visible_locally(control.container()):
+        pytest.skip("the engine's processes are not visible")
+    check_files()
+    control.isolate()
+    assert control.read_fresh_resource_usage().sent_bytes is None
+    control.rejoin_network()
+    check_files()
+    node.kill()
+    with pytest.raises(ClusterError, match="not running"):
+        control.read_resource_usage()
+    node.start()
+    check_files()
 
 
 def wait_until_matches_stats(ours: Callable[[], list[int | None]], column: str) -> None:

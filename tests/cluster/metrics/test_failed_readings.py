@@ -21,6 +21,7 @@ from fixtures.optional_programs import needs
 
 import labkit
 from labkit.analysis.frames.containers import list_idle_containers
+from labkit.clusters.providers.docker import stats_reader
 from labkit.clusters.providers.docker.container import ContainerControl
 from labkit.clusters.waiting import wait_until
 from labkit.metrics.container_probe import ContainerProbe
@@ -226,6 +227,7 @@ def test_dockers_statistics_and_events_fail(stack, monkeypatch, request_name, ra
         return response if isinstance(response, dict) else Stream(response)
 
     monkeypatch.setattr(docker.APIClient, request_name, request)
+    monkeypatch.setattr(stats_reader, "find_cgroup_stats", lambda *_: None)  # as with an engine in a virtual machine
     with labkit.background_load(labkit.compose(stack.name, service="db-master"), "SELECT 1", **LOAD) as load:
         assert is_from_start or opened.wait(60)
         is_broken = True

@@ -20,6 +20,7 @@ from labkit.clusters.providers.docker import container_limits, engine, file_volu
 from labkit.clusters.providers.docker.engine import Container, Engine
 from labkit.clusters.providers.docker.engine_kernel import EngineKernel
 from labkit.clusters.providers.docker.sidecar_image import find_sidecar_image
+from labkit.clusters.providers.docker.stats_reader import StatsReader, TimedReading
 from labkit.clusters.providers.docker.task_reader import ContainerTaskReader
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.results.schema.run_record import ContainerLimits
@@ -47,10 +48,7 @@ class ContainerControl:
 
     def __init__(self, source: Engine, cluster: str, name: str) -> None:
         self._engine, self.cluster, self.name = source, cluster, name
-        self._stats = stats.StatsStream(
-            lambda: self._engine.read_container_stats(self.container()),
-            lambda: self._engine.stream_stats(self.container()),
-        )
+        self._stats = StatsReader(source, self.container)
         self._cpu_limit: float | None = None
         self._cpu_limit_container_id = ""
         self._volume_devices: set[tuple[int, int]] = set()
@@ -188,7 +186,7 @@ class ContainerControl:
     def unmeasured_metrics(self) -> Mapping[str, str]:
         with OptionalReading():
             if self.running():
-                return stats.explain_unmeasured_metrics(self._drop_uncounted_io(self._stats.newest_reading()))
+                return stats.explain_unmeasured_metrics(self._drop_uncounted_io(self._stats.read_fresh()[0]))
         return {}
 
     def _drop_uncounted_io(self, reading: stats.StatsReading) -> stats.StatsReading:
@@ -204,7 +202,7 @@ class ContainerControl:
 
     def read_resource_usage(self) -> ResourceUsage:
         """Return the container's resource usage since its start. Raises ClusterError if it is not running."""
-        return self._read_usage(self._stats.get_newest_reading_with_time)
+        return self._read_usage(self._stats.read_recent)
 
     @property
     def min_usage_span_s(self) -> float:
@@ -212,11 +210,9 @@ class ContainerControl:
         return 1.0 if self._engine.has_stats_on_demand else 2.5
 
     def read_fresh_resource_usage(self) -> ResourceUsage:
-        return (
-            self._read_usage(self._stats.read_now) if self._engine.has_stats_on_demand else self.read_resource_usage()
-        )
+        return self._read_usage(self._stats.read_fresh)
 
-    def _read_usage(self, read: Callable[[], tuple[stats.StatsReading, int]]) -> ResourceUsage:
+    def _read_usage(self, read: Callable[[], TimedReading]) -> ResourceUsage:
         try:
             reading, read_at_ns = read()
         except ClusterError as error:

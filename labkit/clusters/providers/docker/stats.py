@@ -112,6 +112,8 @@ def _select_disks(
 
 
 def _identify_disks(devices: Mapping[tuple[int, int], Counter[str]], *, is_local: bool) -> Iterable[tuple[int, int]]:
+    if len(devices) < 2:
+        return list(devices)
     with OptionalReading():
         if is_local and _SYSFS_DEVICES.is_dir():
             return list(_find_disks(devices))
@@ -148,13 +150,16 @@ def _sum_counters(memory: Mapping[str, int], *names: str) -> int | None:
 class StatsStream:
     """A cache of a container's newest statistics, which a thread keeps up to date after the first request.
 
-    The thread ends when the container exits, or when no reading has been requested for a while.
+    The thread ends when the container exits, or when `is_wanted` is false for the seconds since the last request.
     """
 
     def __init__(
-        self, request: Callable[[], StatsReading], stream: Callable[[], Generator[StatsReading, None, None]]
+        self,
+        request: Callable[[], StatsReading],
+        stream: Callable[[], Generator[StatsReading, None, None]],
+        is_wanted: Callable[[float], bool] = lambda unused_s: unused_s <= 6 * STALE_AFTER_S,
     ) -> None:
-        self._request, self._stream = request, stream
+        self._request, self._stream, self._is_wanted = request, stream, is_wanted
         self._lock = threading.Lock()
         self._reading: StatsReading | None = None
         self._read_at_ns, self._requested_at = 0, 0.0
@@ -171,8 +176,10 @@ class StatsStream:
             self._requested_at = now
             if self._reading is not None and now - self._read_at_ns / 1e9 < STALE_AFTER_S:
                 return self._reading, self._read_at_ns
-        reading, _ = self.read_now()
+        reading, read_at_ns = self.read_now()
         with self._lock:
+            if not self._is_wanted(0.0):
+                return reading, read_at_ns
             self._store_reading(reading)
             if self._thread is None or not self._thread.is_alive():
                 self._thread = threading.Thread(target=self._read_stream, name="labkit-docker-stats", daemon=True)
@@ -182,7 +189,7 @@ class StatsStream:
     def read_now(self) -> tuple[StatsReading, int]:
         """Request one reading, and return it with its time. Raises ClusterError if the container does not run."""
         reading = self._request()
-        if not _is_running(reading):
+        if not is_running(reading):
             raise ClusterError("the engine has no statistics of the container, which is not running")
         return reading, time.monotonic_ns()
 
@@ -190,7 +197,7 @@ class StatsStream:
         with OptionalReading(), contextlib.closing(self._stream()) as readings:
             for reading in readings:
                 with self._lock:
-                    if not _is_running(reading) or time.monotonic() - self._requested_at > 6 * STALE_AFTER_S:
+                    if not is_running(reading) or not self._is_wanted(time.monotonic() - self._requested_at):
                         break
                     self._store_reading(reading)
         # The next request queries the engine itself, and so reports a lasting failure or opens a new stream.
@@ -201,6 +208,6 @@ class StatsStream:
         self._reading, self._read_at_ns = reading, time.monotonic_ns()
 
 
-def _is_running(reading: StatsReading) -> bool:
-    # For a container that has exited, Docker still sends readings, but their values are empty.
+def is_running(reading: StatsReading) -> bool:
+    """Return whether a reading has values. For a container that has exited, Docker still sends empty ones."""
     return bool(reading.get("cpu_stats", {}).get("cpu_usage", {}).get("total_usage"))
