@@ -89,7 +89,7 @@ def test_podman_statistics_give_total_memory_and_no_throttled_time() -> None:
 def test_stopped_container_has_no_statistics() -> None:
     ended = {"cpu_stats": {"cpu_usage": {"total_usage": 0}}}
     with pytest.raises(ClusterError, match="not running"):
-        stats.StatsStream(lambda: ended, lambda: (each for each in [])).newest_reading()
+        stats.StatsStream(lambda: ended, lambda: (each for each in []), lambda _: True).get_newest_reading_with_time()
 
 
 def test_all_invalid_resource_limits_are_reported_together() -> None:

@@ -157,17 +157,13 @@ class StatsStream:
         self,
         request: Callable[[], StatsReading],
         stream: Callable[[], Generator[StatsReading, None, None]],
-        is_wanted: Callable[[float], bool] = lambda unused_s: unused_s <= 6 * STALE_AFTER_S,
+        is_wanted: Callable[[float], bool],
     ) -> None:
         self._request, self._stream, self._is_wanted = request, stream, is_wanted
         self._lock = threading.Lock()
         self._reading: StatsReading | None = None
         self._read_at_ns, self._requested_at = 0, 0.0
         self._thread: threading.Thread | None = None
-
-    def newest_reading(self) -> StatsReading:
-        """Return the newest reading. Raises ClusterError if the container is not running."""
-        return self.get_newest_reading_with_time()[0]
 
     def get_newest_reading_with_time(self) -> tuple[StatsReading, int]:
         """Return the newest reading and its monotonic arrival time, which is practically when it was taken."""
