@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import time
-from unittest import mock
 
 import click
 import psutil
@@ -15,7 +14,7 @@ import psutil
 import labkit
 from benchmarks.kit import CONNECTIONS
 from benchmarks.sampling import sample_everything
-from labkit.clusters.providers.docker import task_reader
+from benchmarks.sampling_throughput import hide_containers
 from labkit.clusters.providers.docker.engine import SIDECAR_LABEL, Engine
 
 _CLUSTER = "bench-docker-sampling"
@@ -51,9 +50,9 @@ def main(seconds: float) -> None:
         for _ in range(CONNECTIONS):
             stack.enter_context(cluster.primary().connect("app")).execute("BEGIN")
         idle = measure_cpu_percent(seconds)
-        for title, is_visible in (("on the engine's host", True), ("with the sidecar", False)):
-            visibility = mock.patch.object(task_reader, "_is_visible_locally", return_value=is_visible)
-            with visibility, sample_everything(cluster):
+        for title, visibility in (("on the engine's host", contextlib.nullcontext()), ("hidden", hide_containers())):
+            # New controllers choose the source of their statistics again.
+            with visibility, sample_everything(labkit.up(_CLUSTER, provider="docker")):
                 costs = {name: percent - idle[name] for name, percent in measure_cpu_percent(seconds).items()}
             parts = ", ".join(f"{name} {percent:.2f} %" for name, percent in costs.items())
             click.echo(f"{title}: {sum(costs.values()):.2f} % of a core ({parts})")
