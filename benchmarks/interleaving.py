@@ -3,6 +3,7 @@
 repeat      the comparison of `make report`, many times on one cluster: how often it reports a rise or a fall
 control     A/A test of the primary: how many confidence intervals contain zero
 generators  A/A tests with 2 and 4 load generators in turns: how many report a change in throughput
+backends    A/A test of two containers of the example stack's backend: how many report a change in throughput
 warm        throughput and latency in turns against those under continuous load
 quota       the throughput gain from two replicas with a CPU quota per node, on embedded servers and in Docker
 """
@@ -10,8 +11,10 @@ quota       the throughput gain from two replicas with a CPU quota per node, on 
 from __future__ import annotations
 
 import contextlib
+import os
 import statistics
-from collections.abc import Iterator, Mapping
+import subprocess
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import click
@@ -23,12 +26,16 @@ from labkit.analysis.formatting import format_row_interval
 from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries import paired_changes
 from labkit.clusters.providers.provider_metadata import ProviderName
+from labkit.clusters.system.local_ports import find_free_ports
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput, LoadError
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.results.schema.answer import KeyFigure
 
 _CLUSTER = "bench-interleaving"
 _TARGETS = {"primary only": "primary", "replicas": "replicas"}
 _EQUAL_TARGETS = {"A": "primary", "A again": "primary"}
+_EXAMPLE = paths.project_folder() / "examples/own_stack"
 _REPORT = labkit.ReadScaling.load(paths.project_folder() / "configs/experiments/report.yaml")
 
 
@@ -44,7 +51,10 @@ def seeded_cluster(provider: ProviderName = "embedded", users: int = _REPORT.use
 
 def _run_load_test(cluster: labkit.Cluster, targets: Mapping[str, str], **options: Any) -> labkit.Run:
     load = {"vus": _REPORT.vus, "connections": _REPORT.connections, "duration_s": _REPORT.duration_s} | options
-    run = labkit.load_test(cluster, "get-user", on=dict(targets), **load)
+    return _check_validity(labkit.load_test(cluster, "get-user", on=dict(targets), **load))
+
+
+def _check_validity(run: labkit.Run) -> labkit.Run:
     if not run.passed:
         raise click.ClickException(run.problem or "the run is not valid")
     return run
@@ -53,9 +63,13 @@ def _run_load_test(cluster: labkit.Cluster, targets: Mapping[str, str], **option
 def _compare_repeatedly(
     cluster: labkit.Cluster, targets: Mapping[str, str], times: int, **options: Any
 ) -> list[KeyFigure]:
+    return _repeat_in_turns(lambda: _run_load_test(cluster, targets, **options), times)
+
+
+def _repeat_in_turns(compare: Callable[[], labkit.Run], times: int) -> list[KeyFigure]:
     rows = []
     for _ in range(times):
-        rows.append(row := _run_load_test(cluster, targets, **options).answer.rows[0])
+        rows.append(row := compare().answer.rows[0])
         if not row.interleaved:
             raise click.ClickException("the arms were not measured in turns")
         change = f"{format_relative_change(row.change)} ({format_row_interval(row)})"
@@ -64,6 +78,32 @@ def _compare_repeatedly(
     half_width = statistics.median(50 * ((row.high or 0) - (row.low or 0)) for row in rows)
     print(f"median half-width of the CI: {half_width:.1f} %")
     return rows
+
+
+@contextlib.contextmanager
+def _run_example_with_two_backends() -> Iterator[list[str]]:
+    """Start examples/own_stack and a second container of its backend, and yield the URLs of both."""
+    ports = find_free_ports(2, 0, ["backend", "second backend"])
+
+    def compose(*words: str) -> None:
+        command = ["docker", "compose", "--project-directory", str(_EXAMPLE), "--project-name", _CLUSTER, *words]
+        subprocess.run(command, env=os.environ | {"BACKEND_PORT": str(ports[0])}, check=True, capture_output=True)
+
+    try:
+        compose("up", "-d", "--wait")
+        compose("run", "-d", "--no-deps", "-p", f"127.0.0.1:{ports[1]}:8080", "backend")
+        yield [f"http://127.0.0.1:{port}" for port in ports]
+    finally:
+        compose("down", "--volumes", "--remove-orphans", "--timeout", "0")
+
+
+def _log_in(url: str, user_id: object) -> labkit.HttpApi:
+    def try_login() -> labkit.HttpApi | None:
+        with contextlib.suppress(BadInput, LoadError):
+            return labkit.http(url).login("/login", json={"id": user_id, "password": "secret"})
+        return None
+
+    return wait_until(try_login, 60, f"a login at {url}")
 
 
 @click.group(help=__doc__)
@@ -100,6 +140,23 @@ def run_aa_test_with_several_generators(times: int, seconds: float) -> None:
             print(f"{processes} generators:")
             rows += _compare_repeatedly(cluster, _EQUAL_TARGETS, times, processes=processes, duration_s=seconds)
     print(f"{sum(row.significant_direction != 'nothing' for row in rows)} of {len(rows)} report a change in throughput")
+
+
+@main.command("backends")
+@click.option("--times", default=10, show_default=True)
+@click.option("--vus", default=100, show_default=True)
+@click.option("--seconds", default=15.0, show_default=True, help="measured seconds per arm")
+def run_aa_test_of_backends(times: int, vus: int, seconds: float) -> None:
+    """Compare the example's backend with a second container of the same service."""
+    with _run_example_with_two_backends() as urls:
+        stack = labkit.compose(_CLUSTER)
+        users = stack.primary().sql("SELECT id FROM users ORDER BY random() LIMIT 10000")
+        requests = [_log_in(url, users.id[0]).get("/user/get/{id}", users) for url in urls]
+        arms = dict(zip(_EQUAL_TARGETS, requests, strict=True))
+        rows = _repeat_in_turns(
+            lambda: _check_validity(labkit.load_test(stack, arms, vus=vus, duration_s=seconds)), times
+        )
+    print(f"{sum(row.significant_direction != 'nothing' for row in rows)} of {times} report a change in throughput")
 
 
 @main.command("warm")

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from labkit.results.schema import OutsideBackend
+from labkit.results.checkers.offered_load import has_too_many_errors
+from labkit.results.schema import LoadBlock, OutsideBackend
 from labkit.results.store import Run
 
 
@@ -29,6 +30,13 @@ def list_backends_of_other_arms(run: Run, arm: str) -> list[str]:
     may_be_behind_proxy = not own.name and (own.outside is None or own.outside.may_be_in_project)
     others = [each for each in backends.values() if each.name and each.name != own.name]
     return [each.name for each in others if each.outside is not None or not may_be_behind_proxy]
+
+
+def has_failed_backend(run: Run, arm: str) -> bool:
+    """Return whether an arm is one of several backends, and over 1 % of its requests failed."""
+    if arm not in run.record.arm_backends:
+        return False
+    return has_too_many_errors([block for block in run.blocks_of(LoadBlock) if block.arm == arm and block.has_results])
 
 
 def describe_unmeasured_backend(run: Run, arm: str) -> str:

@@ -19,6 +19,7 @@ from labkit._internal.number_formatting import (
     format_two_significant_digits,
     join_with_and,
 )
+from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames import node_outages, request_stats, wait_events
 from labkit.analysis.frames.host_cpu import (
     describe_disturbed_turns,
@@ -144,11 +145,17 @@ def find_saturations(run: Run, arm: str) -> dict[str, Saturation]:
 
 
 def describe_saturated_container(run: Run) -> str:
-    """Return the sentence of `saturation` if a container, such as the backend, limited a load and no node did."""
+    """Return the sentence of `saturation` if a container, such as the backend, limited a load and no node did.
+
+    If the arms are backends, each has its own sentence.
+    """
     if not run.record.containers or any(fact.explains_failures for fact in list_run_facts(run)):
         return ""
-    limits = map(find_saturation, list_load_usages(run))
-    return next((limit.text for limit in limits if limit.node in run.record.containers), "")
+    limits = ((load.arm, find_saturation(load)) for load in list_load_usages(run))
+    texts = [(arm, limit.text) for arm, limit in limits if limit.node in run.record.containers]
+    if run.record.arm_backends:
+        return " ".join(f"For {arm_label(arm)}, {text[0].lower()}{text[1:]}" for arm, text in texts)
+    return texts[0][1] if texts else ""
 
 
 def has_busy_generator(run: Run) -> bool:

@@ -392,6 +392,10 @@ def _collect_run_conditions(run: Run) -> dict[str, str]:
         "PostgreSQL": record.postgresql and record.postgresql.version,
         "labkit": f"{version}, commit {git.commit[:10]}{' + changes' if git.dirty else ''}" if git else version,
         "servers": f"{servers}, {record.provider}",
+        **{
+            f"backend of {arm}": f"{each.name} at {each.url}" if each.name else each.url
+            for arm, each in record.arm_backends.items()
+        },
         "checksums": _describe_checksums(run),
         "sampling cost": record.sampler and f"{format_measurement(100 * record.sampler.cost_fraction)} % of a core",
     }

@@ -24,6 +24,7 @@ from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
 from labkit.analysis.frames import block_timeline, interleaved_time_slices
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm
+from labkit.analysis.frames.outside_backend import has_failed_backend
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.request_stats import compute_latency_distribution, compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by
@@ -180,7 +181,13 @@ def compare_arm_pair(run: Run, workload: str, arm: str, against: str) -> Mapping
     if turns := interleaved_time_slices.find_separate_turns(run, workload, arm, against):
         change = _compare_paired_values(turns[0].rates, turns[1].rates, [totals.rate for totals in turns])
         changes["requests_per_s"] = change._replace(source="separate turns")
+    if has_failed_backend(run, arm) or has_failed_backend(run, against):
+        return {metric: _remove_relative_change(change) for metric, change in changes.items()}
     return changes
+
+
+def _remove_relative_change(change: MetricChange) -> MetricChange:
+    return change._replace(relative=np.nan, relative_low=np.nan, relative_high=np.nan, by_round=())
 
 
 def comparisons(run: Run) -> list[ArmComparison]:
@@ -199,7 +206,8 @@ def arms(run: Run | str, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     - workload, arm, against, metric (str): `against` is the baseline arm.
     - baseline, other (float): the metric for `against` and for `arm`, each over all requests of the paired rounds.
     - relative, relative_low, relative_high (float): other ÷ baseline − 1, and its 95 % confidence interval. All are
-      NaN with fewer than three rounds. The limits are also NaN if a round's value is not positive.
+      NaN with fewer than three rounds, and if over 1 % of the requests to a compared backend failed. The limits are
+      also NaN if a round's value is not positive.
     - difference (float): other − baseline. low, high (float): relative_low and relative_high × baseline.
     - n (int): the number of paired rounds, or of batches of turns. A round that either arm did not finish is omitted.
 

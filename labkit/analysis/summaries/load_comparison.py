@@ -15,6 +15,7 @@ from labkit._internal.number_formatting import format_min_to_max, format_quantit
 from labkit.analysis.frames import load_groups
 from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.load_groups import LoadGroup, RunsByTitle, TitledList
+from labkit.analysis.frames.outside_backend import has_failed_backend, list_backends_of_other_arms
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries.run_warnings import SharedWarning, group_conditions, group_warnings
 from labkit.analysis.summaries.stalls import describe_injected_stalls
@@ -39,10 +40,11 @@ class Change:
     after: float
     interval: tuple[float, float] | None = None
     kind: IntervalKind | None = None
+    is_comparable: bool = True
 
     @property
     def relative(self) -> float:
-        return self.after / self.before - 1 if self.before > 0 else math.nan
+        return self.after / self.before - 1 if self.is_comparable and self.before > 0 else math.nan
 
     @property
     def verdict(self) -> str:
@@ -56,6 +58,8 @@ class Change:
 def estimate_change(baseline: ComparedLoad, candidate: ComparedLoad, metric: str, node: str = NO_NODE) -> Change:
     """Compare one figure of two loads. Only the figures of the requests can have a confidence interval."""
     before, after = (load.read_figure(node, metric) for load in (baseline, candidate))
+    if not (_is_comparable(baseline, node) and _is_comparable(candidate, node)):
+        return Change(before, after, is_comparable=False)
     if node != NO_NODE:
         return Change(before, after)
     a, b = ([each.request_figures[metric] for each in load.single_loads] for load in (baseline, candidate))
@@ -66,6 +70,12 @@ def estimate_change(baseline: ComparedLoad, candidate: ComparedLoad, metric: str
     else:
         kind, (low, high) = IntervalKind.UNPAIRED_RUNS, _to_changes(intervals.unpaired_ratio(a, b))
     return Change(before, after) if math.isnan(low) else Change(before, after, (low, high), kind)
+
+
+def _is_comparable(load: ComparedLoad, node: str) -> bool:
+    """Return False if a load is an arm whose backend failed, or if `node` is the idle backend of another arm."""
+    has_failed = any(has_failed_backend(run, load.arm) for run in load.runs)
+    return not has_failed and node not in list_backends_of_other_arms(load.run, load.arm)
 
 
 def _to_changes(ratio: intervals.Interval) -> tuple[float, float]:

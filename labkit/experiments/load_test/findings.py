@@ -9,7 +9,13 @@ import pandas as pd
 from labkit._internal.names import API
 from labkit._internal.number_formatting import format_measurement
 from labkit.analysis import frames
-from labkit.analysis.formatting import NotebookOnlyPlaceholder, TextTable, UntruncatedTable, build_placeholder_table
+from labkit.analysis.formatting import (
+    NotebookOnlyPlaceholder,
+    TextTable,
+    UntruncatedTable,
+    arm_label,
+    build_placeholder_table,
+)
 from labkit.analysis.frames import request_stats
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -33,6 +39,8 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate all metrics of each target, or of each HTTP request in a list."""
     if request_stats.is_api_load(run) and run.has_table("scripts"):
         rows = pd.concat([tabulate_main_metrics(run), frames.headline(run).assign(workload="all requests")])
+        if len(run.record.arm_backends) > 1:
+            rows["workload"] += ", " + rows["arm"].map(arm_label)
         figures = rows.set_index("workload")[list(tables.FIGURES)].rename(columns=tables.FIGURES)
         texts = {
             label: values.map("{:,}".format if values.dtype.kind == "i" else format_measurement)
@@ -57,6 +65,8 @@ def tabulate_errors(run: Run) -> pd.DataFrame:
     if not request_stats.is_api_load(run) or (failures := frames.errors(run)).empty:
         return tables.errors(run)
     counts = [f"{row.requests:,} × {row.sqlstate}" for row in iter_rows(failures)]
+    if len(run.record.arm_backends) > 1:
+        counts = [f"{arm_label(arm)}: {count}" for arm, count in zip(failures["arm"], counts, strict=True)]
     messages = [message.removeprefix(f"{API}: ") for message in failures["message"]]
     return TextTable(pd.DataFrame({"first response or error": messages}, index=counts).rename_axis(columns="requests"))
 

@@ -49,7 +49,7 @@ class ApiTransport:
         """The connections that have kept more than 1 MiB of a body."""
         self.follower: _ContainerFollower | None = None
         self.quoted_statuses: set[int] = set()
-        """The failure statuses for which a response body has been quoted."""
+        """The failure statuses for which a response body has been quoted in this block."""
         self.rejected_writes_ns: list[int] = []  # see `report_acknowledged_writes`
         self.closing_statuses: set[int] = set(range(500, 600)) if workload.writes else set()
         """The statuses after which the server may close the connection without notice, which would lose a write.

@@ -17,7 +17,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.connections import IDLE, ConnectionSlot, NodeConnectionPool
-from labkit.loadgen.generator.http import BaseHttpConnection
+from labkit.loadgen.generator.http import MIN_KEEP_ALIVE_NS, BaseHttpConnection
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.proxied_writers import ProxiedConnection, ServerIdentifier
 from labkit.loadgen.generator.socket_polling import Poller
@@ -46,7 +46,6 @@ _SYN_TIMEOUT_NS = (5_000_000, 1_000_000_000)
 _MIN_PARALLEL_CONNECTS = 8
 _OPENING_STALL_NS = 1_000_000_000  # A load on an API starts once the server has taken no further connection this long.
 _MAX_IDLE_NS = 1_500_000_000  # This is below the default keep-alive timeouts of gunicorn (2 s) and uvicorn (5 s).
-_MIN_KEEP_ALIVE_NS = 100_000_000  # An idle connection that is closed sooner has not hit a keep-alive timeout.
 
 
 def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller) -> list[NodeConnectionPool]:
@@ -210,7 +209,7 @@ class ApiConnectionPool(NodeConnectionPool):
             self._syn_timeout_ns = _SYN_TIMEOUT_NS[0]
         elif was_idle and slot.state != IDLE and cast(BaseHttpConnection, slot).last_status:
             idle_ns = now - self._idle_since_ns.get(slot, now)
-            if idle_ns >= _MIN_KEEP_ALIVE_NS:
+            if idle_ns >= MIN_KEEP_ALIVE_NS:
                 self._max_idle_ns = min(self._max_idle_ns, idle_ns * 3 // 4)
         return is_ready
 

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 RECV_BYTES = 1 << 16
 # Before reusing a connection that has been idle this long, do a cheap check that the server has not closed it.
 IDLE_CHECK_NS = 1_000_000_000
+MIN_KEEP_ALIVE_NS = 100_000_000  # An idle connection that is closed sooner has not hit a keep-alive timeout.
 SUCCEEDED, FAILED = 2, 7  # libpq's PGRES_TUPLES_OK and PGRES_FATAL_ERROR
 _SAMPLE_CYCLE_LENGTH = 1 << 16
 MIB = 1 << 20
@@ -334,7 +335,7 @@ class BaseHttpConnection(ConnectionSlot):
     def _start_repeating_request(self) -> bool:
         """Reconnect after the connection has ended, if its request may be repeated. Raises CONNECTION_ERRORS."""
         # A connection that was opened in advance can hit the server's idle timeout before its first request.
-        is_reused = self.last_status or self.sent_ns - self.connect_started_ns > IDLE_CHECK_NS
+        is_reused = self.last_status or self.sent_ns - self.connect_started_ns > MIN_KEEP_ALIVE_NS
         if self._head or not is_reused or not (data := self._encode_repeatable_request()):
             return False
         self.pool.replace_socket(self)

@@ -26,6 +26,7 @@ import numpy as np
 
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.agreed_time import NOTICE_NS
+from labkit.loadgen.generator.api_transport import ApiTransport
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.connections import BUSY, IDLE, OPENING
 from labkit.loadgen.generator.engine import LoadEngine, make_stop_check
@@ -257,6 +258,7 @@ class _BackendEngine(_ResumableEngine):
             self._reopen_connections()
             return wait_for_start()
 
+        cast(ApiTransport, self._transport).quoted_statuses.clear()
         stats = super().measure(reopen_and_wait, should_stop)
         self._close_unused_connections()
         return stats

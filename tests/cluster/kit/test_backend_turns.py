@@ -1,0 +1,148 @@
+"""A dict of HTTP requests as the workload: backends that take turns, checked against the servers' logs."""
+
+import contextlib
+
+import pytest
+from fixtures import api_server
+from fixtures.api_server import serve_api
+from fixtures.calibration import ServerModel, check_figures_agree, serve
+
+import labkit
+from labkit.errors import BadInput, ClusterError
+from labkit.kit.measuring import interleaved_time_slices
+from labkit.kit.measuring.prepared_load import PreparedLoad
+
+TOKENS = {"old": "t0ken-of-the-old-one", "new": "t0ken-of-the-new-one"}
+
+
+@pytest.fixture(autouse=True)
+def few_rounds(monkeypatch):
+    """Take three long turns, for which even a busy machine responds soon enough, and few rounds in their place."""
+    monkeypatch.setattr(interleaved_time_slices, "MAX_TURNS", 3)
+    monkeypatch.setattr(interleaved_time_slices, "_FALLBACK_ROUNDS", 2)
+
+
+@pytest.fixture
+def servers():
+    with serve_api() as old, serve_api() as new:
+        yield {"old": old, "new": new}
+
+
+@pytest.fixture
+def apis(servers):
+    return {arm: labkit.http(server.url, {"Authorization": f"Bearer {TOKENS[arm]}"}) for arm, server in servers.items()}
+
+
+def load_models(cluster, models, **options):
+    with contextlib.ExitStack() as stack:
+        ports = {arm: stack.enter_context(serve(model)) for arm, model in models.items()}
+        requests = {arm: labkit.http(f"http://127.0.0.1:{port}").get("/") for arm, port in ports.items()}
+        return labkit.load_test(cluster, requests, **options)
+
+
+def count_responses(run, model, from_ns, to_ns):
+    return model.count_responses(ok=True, from_s=(run.epoch_ns + from_ns) / 1e9, to_s=(run.epoch_ns + to_ns) / 1e9)
+
+
+def get_change(run, arm):
+    return labkit.compare.arms(run, "requests_per_s").set_index("arm").loc[arm]
+
+
+@pytest.mark.parametrize(
+    ("vus", "processes"), [(100, 2), pytest.param(1000, 1, marks=pytest.mark.before_release)], ids=["100", "1000"]
+)
+def test_queue_inside_a_backend_is_full_in_its_turn_and_empty_in_the_others(cluster, vus, processes):
+    models = {"fast": ServerModel(8, 0.01), "slow": ServerModel(8, 0.02)}
+    run = load_models(cluster, models, vus=vus, duration_s=vus / 80 + 1, processes=processes)
+    assert [len(block.shards) or 1 for block in run.blocks if block.batch is not None] == [processes] * 6
+    for arm, model in models.items():
+        own, others = ([block for block in run.blocks if (block.arm == arm) == is_own] for is_own in (True, False))
+        assert not any(count_responses(run, model, block.from_ns, block.to_ns) for block in others)
+        row = run.table().set_index("arm").loc[arm]
+        sent = sum(count_responses(run, model, *block.measured_span_ns) for block in own)
+        assert row.requests == pytest.approx(sent, rel=0.05)  # The requests that empty the queue do not count.
+        assert row.requests_per_s == pytest.approx(model.capacity, rel=0.1)
+        assert row.p50_ms == pytest.approx(1000 * vus / model.capacity, rel=0.1)
+        measured = run.requests().query("arm == @arm")["latency_ms"]
+        assert measured.quantile(0.05) > 0.7 * row.p50_ms  # Nor do those that fill it.
+    assert get_change(run, "slow").relative == pytest.approx(-0.5, abs=0.07)
+    check_figures_agree(run)
+
+
+@pytest.mark.before_release
+def test_responses_without_a_queue_do_not_come_in_waves(cluster):
+    models = {"0.3 s": ServerModel(100, 0.3), "0.45 s": ServerModel(100, 0.45)}
+    run = load_models(cluster, models, vus=100, duration_s=3)
+    assert list(run.table().requests_per_s) == pytest.approx([100 / 0.3, 100 / 0.45], rel=0.07)
+
+
+def test_arms_have_own_lists_and_logins_and_lose_no_request_to_closed_connections(cluster, servers, apis, monkeypatch):
+    monkeypatch.setattr(api_server._Handler, "timeout", 0.5)  # less than the other arm's turn
+    arms = {"old": [apis["old"].get("/a"), apis["old"].get("/b")], "new": apis["new"].get("/a")}
+    run = labkit.load_test(cluster, arms, vus=4, duration_s=1.5, label="two", sample={"one": "SELECT 1 AS one"})
+    assert not any(block.sqlstates for block in run.blocks)
+    for arm, paths in {"old": {"/a", "/b"}, "new": {"/a"}}.items():
+        received = servers[arm].received
+        assert {(each.path, each.headers["Authorization"]) for each in received} == {
+            (path, f"Bearer {TOKENS[arm]}") for path in paths
+        }
+        assert len({each.client_port for each in received}) > 4
+    by_name = run.requests().groupby(["workload", "arm"], observed=True).size().to_dict()
+    assert by_name == run.table().set_index(["workload", "arm"])["requests"].to_dict()
+    assert by_name.keys() == {("GET /a", "old"), ("GET /b", "old"), ("GET /a", "new")}
+    assert get_change(run, "new").n == 3
+    assert set(labkit.open_run("two").samples("one")["arm"]) == {"old", "new"}
+    assert labkit.compare.comparisons(run)[0].differences_text.count("http://localhost") == 2
+    assert "GET /a, new" in run.report().read_text(encoding="utf-8")
+
+
+def test_failing_arm_is_named_and_gets_no_change_and_no_secret_is_stored(cluster, apis, monkeypatch):
+    run_block = PreparedLoad.run_block
+
+    def log_tokens_and_run(load, planned):
+        with contextlib.suppress(ClusterError):
+            cluster.primary().sql(f"SELECT '{TOKENS[planned.cell.arm]}'::int")
+        return run_block(load, planned)
+
+    monkeypatch.setattr(PreparedLoad, "run_block", log_tokens_and_run)
+    failing = [apis["new"].get("/", weight=4), apis["new"].get("/status/500")]
+    run = labkit.load_test(cluster, {"old": apis["old"].get("/"), "new": failing}, vus=2, duration_s=1.5)
+    (problem,) = labkit.frames.validity(run)
+    assert all(words in problem for words in ("new:", "HTTP status 500"))
+    assert "to new" in run.answer.heading
+    assert labkit.compare.arms(run)[["relative", "relative_low"]].isna().all(axis=None)
+    assert not labkit.tables.side_by_side(run)["change"].str.contains("%").any()
+    assert "invalid input syntax" in "".join(run.log()["message"])
+    stored = [file.read_bytes() for file in run.path.rglob("*") if file.is_file()]
+    stored += [run.report().read_bytes(), "".join(run.log()["message"]).encode()]
+    assert not any(token.encode() in content for token in TOKENS.values() for content in stored)
+
+
+@pytest.mark.parametrize(
+    ("delay_s", "options", "reason"), [(0.001, {"rate": 50}, "rate"), (0.3, {"vus": 2}, "too long")]
+)
+def test_a_rate_and_slow_requests_are_compared_in_rounds(cluster, delay_s, options, reason):
+    models = {"old": ServerModel(4, 0.001), "new": ServerModel(4, delay_s)}
+    run = load_models(cluster, models, duration_s=0.5, warmup_s=0, **options)
+    assert reason in run.record.interleaved[0].skipped
+    assert [block.arm for block in run.blocks] == ["old", "new", "new", "old", "old", "new"]
+    assert get_change(run, "new").n == 3
+
+
+@pytest.mark.quick
+def test_other_dicts_get_one_message_that_says_what_to_pass(cluster, apis):
+    old, new = (api.get("/") for api in apis.values())
+    for workload in ({}, {"a": "get-user", "b": "search-users"}):
+        with pytest.raises(BadInput, match=r"old\.get.*`on`"):
+            labkit.load_test(cluster, workload)
+    with pytest.raises(BadInput) as raised:
+        labkit.load_test(cluster, {"a": old, "b": "get-user", "c": [], "d": [old, apis["new"].get("/x")], 5: new})
+    subjects = [problem.partition(":")[0] for problem in raised.value.problems]
+    assert subjects == ["workload['b']", "workload['c']", "workload['d']", "workload"]
+    with serve_api() as stopped:
+        pass
+    with pytest.raises(BadInput) as raised:
+        labkit.load_test(cluster, {"a": old, "b": labkit.http(stopped.url).get("/")}, on="replicas")
+    assert [problem.partition(":")[0] for problem in raised.value.problems] == ["on", "workload['b']"]
+    with pytest.raises(BadInput, match=r"labkit\.load_test"):
+        labkit.background_load(cluster, {"a": old, "b": new})
