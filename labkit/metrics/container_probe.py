@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
-from labkit.clusters.capabilities import ResourceUsage, SupportsUsageMetrics
+from labkit.clusters.capabilities import ResourceUsage, SupportsOnDemandUsageMetrics, SupportsUsageMetrics
 from labkit.metrics.server_probe import ResourceUsageProbe
 
 
@@ -19,11 +19,16 @@ class ContainerProbe(ResourceUsageProbe):
 
     def __init__(self, name: str, control: SupportsUsageMetrics) -> None:
         super().__init__(name, control)
-        self.control = control
+        self.control, self._read = control, control.read_resource_usage
         self._thread = ThreadPoolExecutor(1, "labkit-container-probe")
 
+    def use_fresh_readings(self) -> None:
+        """Stop using readings that may be a second old, which in short turns would belong to another arm."""
+        if isinstance(self.control, SupportsOnDemandUsageMetrics):
+            self._read = self.control.read_fresh_resource_usage
+
     async def _read_usage(self) -> ResourceUsage:
-        return await asyncio.wrap_future(self._thread.submit(self.control.read_resource_usage))
+        return await asyncio.wrap_future(self._thread.submit(self._read))
 
     def close(self) -> None:
         self._thread.shutdown(wait=False)

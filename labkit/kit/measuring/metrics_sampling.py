@@ -55,9 +55,7 @@ def sample_all_metrics(
     extra = extra_sources or ExtraMetricSources()
     pids = {GENERATOR: generators, **extra.pids}
     probes, ports = _create_container_probes(cluster)
-    for backend in find_backends(run, cluster, extra.apis):
-        probes += backend.probes
-        ports.update(backend.published_ports)
+    _add_backends(run, cluster, extra.apis, probes, ports)
     if probes:
         run.update(containers=[probe.node for probe in probes])
     lags = read_initial_lags(cluster)
@@ -92,6 +90,16 @@ def _name_disk_write_source(cluster: Cluster) -> str | None:
     if cluster.provider == "embedded" and not procfs.has_io_counters():
         return "pg_stat_io"
     return _DISK_WRITE_SOURCES.get(cluster.provider)
+
+
+def _add_backends(run: Run, cluster: Cluster, apis: Mapping[str, Origin], probes: list[Probe], ports: set[int]) -> None:
+    """Add the probes and the published ports of the backends outside the project, and prepare all probes for turns."""
+    for backend in find_backends(run, cluster, apis):
+        probes += backend.probes
+        ports.update(backend.published_ports)
+    for probe in probes:
+        if len(apis) > 1 and isinstance(probe, ContainerProbe):
+            probe.use_fresh_readings()
 
 
 def _create_container_probes(cluster: Cluster) -> tuple[list[Probe], set[int]]:
