@@ -29,6 +29,12 @@ class IntervalKind(Enum):
 
     WITHIN_RUN = "the rounds or turns of one run, and omits the noise between runs"
     PAIRED_RUNS = "pairs of runs, so drift between the pairs cancels (labkit.compare does not pair runs)"
+    """The arms of each run are a pair, and have alternated within it."""
+    PAIRS_IN_BOTH_ORDERS = "pairs of runs in both orders, which reduces drift (labkit.compare does not pair runs)"
+    PAIRS_IN_ONE_ORDER = (
+        "pairs of runs in a fixed order, in which a steady drift looks like a change "
+        "(labkit.compare does not pair runs)"
+    )
     UNPAIRED_RUNS = "unpaired runs, as in labkit.compare; for runs that alternated, pass paired=True"
 
 
@@ -47,12 +53,15 @@ class Change:
         return self.after / self.before - 1 if self.is_comparable and self.before > 0 else math.nan
 
     @property
+    def is_significant(self) -> bool:
+        return self.interval is not None and not self.interval[0] <= 0 <= self.interval[1]
+
+    @property
     def verdict(self) -> str:
         """Whether the change is "significant" or "not significant"; empty without a confidence interval."""
         if self.interval is None:
             return ""
-        low, high = self.interval
-        return "not significant" if low <= 0 <= high else "significant"
+        return "significant" if self.is_significant else "not significant"
 
 
 def estimate_change(baseline: ComparedLoad, candidate: ComparedLoad, metric: str, node: str = NO_NODE) -> Change:
@@ -66,7 +75,8 @@ def estimate_change(baseline: ComparedLoad, candidate: ComparedLoad, metric: str
     if not (baseline.repetitions or candidate.repetitions):
         kind, (low, high) = IntervalKind.WITHIN_RUN, _estimate_within_run(baseline, candidate, metric)
     elif baseline.is_paired or baseline.runs == candidate.runs:  # the arms of one run are a pair too
-        kind, (low, high) = IntervalKind.PAIRED_RUNS, _to_changes(intervals.pooled_ratio(a, b, [before, after]))
+        kind = _classify_pairs(baseline.runs, candidate.runs)
+        low, high = _to_changes(intervals.pooled_ratio(a, b, [before, after]))
     else:
         kind, (low, high) = IntervalKind.UNPAIRED_RUNS, _to_changes(intervals.unpaired_ratio(a, b))
     return Change(before, after) if math.isnan(low) else Change(before, after, (low, high), kind)
@@ -76,6 +86,14 @@ def _is_comparable(load: ComparedLoad, node: str) -> bool:
     """Return False if a load is an arm whose backend failed, or if `node` is the idle backend of another arm."""
     has_failed = any(has_failed_backend(run, load.arm) for run in load.runs)
     return not has_failed and node not in list_backends_of_other_arms(load.run, load.arm)
+
+
+def _classify_pairs(baselines: Sequence[Run], candidates: Sequence[Run]) -> IntervalKind:
+    """Judge from the runs' start times how far their order guards against drift."""
+    if baselines == candidates:
+        return IntervalKind.PAIRED_RUNS
+    orders = {a.record.epoch.utc < b.record.epoch.utc for a, b in zip(baselines, candidates, strict=False)}
+    return IntervalKind.PAIRS_IN_BOTH_ORDERS if len(orders) > 1 else IntervalKind.PAIRS_IN_ONE_ORDER
 
 
 def _to_changes(ratio: intervals.Interval) -> tuple[float, float]:
