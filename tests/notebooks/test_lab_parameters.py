@@ -77,6 +77,7 @@ def test_tags_only_warn_and_a_students_own_parameter_is_known(number, capsys):
         (3, {"provider": "podman", "users": "many", "duration_s": 0}),
         (4, {"mode": "sync", "allow_undo": "false", "url": "localhost", "writers": 0, "login_json": "{}"}),
         (4, {"url": "http://localhost", "cluster_name": "Other", "search_query": "a=b", "write_s": -1}),
+        (4, {"url": 8080}),
         (5, {"rate": 0, "orders": "ten"}),
     ],
 )

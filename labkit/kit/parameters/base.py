@@ -411,7 +411,8 @@ def _translate_validation_error(
 
 
 def _describe_wrong_type(value: object, field: FieldInfo, *, accepts_auto: bool) -> str:
-    expected = _TYPE_NAMES[field.annotation] + (f" or {AUTO}" if accepts_auto else "")
+    kind = str if field.annotation == str | None else field.annotation
+    expected = _TYPE_NAMES[kind] + (f" or {AUTO}" if accepts_auto else "")
     has_separators = re.fullmatch(r"\d+([,'\s]\d+)+(\.\d+)?", str(value))
     hint = "; write 0.5 with a point, and 1000 without a separator"
     return f"{value!r} is not {expected}{hint if has_separators else ''}"
