@@ -53,6 +53,7 @@ _STACK_LAB_MEMBERS = {
     *("start_example", "find_backend", "count_rows", "check_writes", "check_replicas", "remove_example"),
     *("plan_loads", "limit_nodes", "open_comparison", "prepare_kill", "describe_failover", "tabulate_losses"),
     *("show_limits", "show_quota_comparison", "show_warnings", "show_finding", "index_by_node"),
+    "suggest_second_backend",
 }
 _READ_COMPARISON_MEMBERS = {"runs", "runs_by_step", "get_first_pair", "tabulate_scans"}
 CLASSES = (

@@ -9,10 +9,10 @@ import contextlib
 import os
 import sys
 from collections.abc import Mapping, MutableMapping
-from typing import Any, ClassVar, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 from urllib.parse import urlsplit
 
-from pydantic import create_model
+from pydantic import AfterValidator, create_model
 
 from labkit._internal.distribution import __version__
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS, Policy
@@ -26,7 +26,7 @@ from labkit.course.own_stack.capacity import MAX_AUTO_USERS
 from labkit.course.own_stack.discovery import backend_api
 from labkit.course.own_stack.discovery.backend_api import ADDED_PARAMETERS
 from labkit.course.own_stack.example_stack import DEFAULT_URL
-from labkit.course.own_stack.lab_project import find_mode_and_consent_problems
+from labkit.course.own_stack.lab_project import find_before_url_conflicts, find_mode_and_consent_problems
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.kit.arguments import LoadTestOptions
@@ -313,6 +313,18 @@ class OwnExperimentLab(_LabThatKills):
     duration_s: float = _load_option("duration_s", 4)
 
 
+_URL_ADVICE = f"expected an address without a query, such as {DEFAULT_URL}"
+_SECOND_BACKEND_LABEL = "second backend, for a comparison in turns"
+
+
+def _check_optional_url(url: str | None) -> str | None:
+    try:
+        http(url or DEFAULT_URL)
+    except BadInput:
+        raise ValueError(_URL_ADVICE) from None
+    return url
+
+
 class OwnStackLab(LabParameters):
     accepts_auto = ("vus",)
     passed_on_if_none = ("writers", "url")
@@ -326,8 +338,9 @@ class OwnStackLab(LabParameters):
         "duration_s": "measured seconds per main read load",
         "repeats": "pairs of loads (before, after) per query",
         "writers": "writers (virtual users)",
-        "write_s": "seconds of writing before any failure",
+        "write_s": "seconds that the lab waits after the first acknowledged write",
     }
+    revision_by_parameter: ClassVar = {"before_url": 2}
     setup_parameters = ("project",)
     added_parameters: ClassVar = {
         "repeats": ParameterLine("duration_s", "pairs of loads;"),
@@ -341,6 +354,7 @@ class OwnStackLab(LabParameters):
     project: Any = None
     cluster_name: str = "lab-4-example"
     url: str | None = None
+    before_url: Annotated[str | None, AfterValidator(_check_optional_url)] = None
     login_json: Any = None
     search_query: Any = None
     search_method: Any = None
@@ -371,10 +385,15 @@ class OwnStackLab(LabParameters):
     def label_variables(cls, namespace: Mapping[str, Any]) -> dict[str, Any]:
         if namespace.get("vus") == AUTO:
             namespace = {**namespace, "vus": "chosen by the lab; see the finding"}
-        return super().label_variables(namespace)
+        labelled = super().label_variables(namespace)
+        if "before_url" in cls._list_names(namespace) and namespace.get("before_url"):
+            labelled.pop(cls.report_labels["repeats"], None)
+            labelled[_SECOND_BACKEND_LABEL] = True  # the address may hold a password
+        return labelled
 
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts() + find_mode_and_consent_problems(self.mode, self.allow_undo)
+        problems += find_before_url_conflicts(self.before_url, self.project, self.repeats)
         if self.cluster_name != self.cluster_name.lower():
             problems.append(f"cluster_name: {self.cluster_name!r} must be in lower case, as a Compose project's name")
         try:
@@ -382,7 +401,7 @@ class OwnStackLab(LabParameters):
             if not self.project and not urlsplit(url).port:
                 problems.append(f"url: the example needs a port, as in {DEFAULT_URL}")
         except BadInput:
-            problems.append(f"url: expected an address without a query, such as {DEFAULT_URL}")
+            problems.append(f"url: {_URL_ADVICE}")
         is_list = isinstance(self.project, list | tuple) and all(isinstance(name, str) for name in self.project)
         if self.project and not (is_list or isinstance(self.project, str | os.PathLike)):
             problems.append("project: expected a name, a folder or a list of containers; pass digits with papermill -r")

@@ -32,6 +32,7 @@ from labkit.results.store import Run, read_run
 
 MODES = ("both", "ANY 1", "FIRST 1", "async", "keep")
 READ_TARGETS = {"before": "primary", "after": "replicas"}
+IN_TURNS = "in turns"
 _RUN_ON_HOST = (
     "the command ran in labkit's container, which may not see your project's folder; "
     'in JupyterLab, set {} = "", and run the command on the host when the lab asks you to'
@@ -45,10 +46,20 @@ class LabProject:
     """The state and the operations that the read loads and the loss experiments share."""
 
     def __init__(
-        self, project: str | Sequence[str], url: str | None, mode: str, *, allow_undo: bool, example: str
+        self,
+        project: str | Sequence[str],
+        url: str | None,
+        mode: str,
+        *,
+        allow_undo: bool,
+        example: str,
+        before_url: str | None = None,
     ) -> None:
-        if problems := find_mode_and_consent_problems(mode, allow_undo):
+        problems = find_mode_and_consent_problems(mode, allow_undo)
+        if problems := problems + find_before_url_conflicts(before_url, project):
             raise BadInput(problems)
+        self._before_url = before_url or ""
+        self._checked_step = ""  # the step whose nodes served the reads at the last check, unless they moved since
         self.name, self.modes = project or example, ["async", "ANY 1"] if mode == "both" else [mode]
         self._is_example, self._url, self._allow_undo = not project, url or DEFAULT_URL, allow_undo
         self._unfinished_steps: set[str] = set()
@@ -74,6 +85,7 @@ class LabProject:
 
     def direct_reads(self, target: str, command: str) -> None:
         """Make the backend read from the "primary" or the "replicas". `command` moves the reads to the replicas."""
+        self._checked_step = ""
         if command:
             if target == "replicas":
                 run_command("move_reads", command)
@@ -87,6 +99,7 @@ class LabProject:
 
     def _move_reads_back(self) -> None:
         """Prepare the backend for writes: a registration may read from a replica, and a kill may end the backend."""
+        self._checked_step = ""
         if command := self._parameters.get("move_reads_back"):
             run_command("move_reads_back", command)
 
@@ -124,7 +137,7 @@ class LabProject:
     def label(self, step: str) -> str:
         """Return the label of a step's run: "before", "after" or a mode. Its checksum identifies the project."""
         label = f"lab 4 {step} {zlib.crc32(str(self.name).encode()):08x}"
-        SERIES_NAMES[label] = step
+        SERIES_NAMES[label] = IN_TURNS if step == "after" and self._before_url else step
         return label
 
     def open_run(self, step: str) -> Run:
@@ -165,6 +178,16 @@ def find_mode_and_consent_problems(mode: object, allow_undo: object) -> list[str
     problems = [] if mode in MODES else [f"mode: {mode!r} is not one of {', '.join(map(repr, MODES))}"]
     if allow_undo not in (True, False):
         problems.append(f"allow_undo: expected True or False, not {allow_undo!r}")
+    return problems
+
+
+def find_before_url_conflicts(before_url: str | None, project: object, repeats: int = 1) -> list[str]:
+    """Return the problems that `before_url` has with the lab's other parameters."""
+    problems = []
+    if before_url and not project:
+        problems.append("before_url: the lab recreates the example; start the stack yourself, and set `project`")
+    if before_url and repeats > 1:
+        problems.append("before_url: the turns already give a confidence interval; set repeats = 1")
     return problems
 
 

@@ -22,7 +22,7 @@ from labkit.analysis.charts import Chart
 from labkit.analysis.frames.compared_loads import ComparedLoad
 from labkit.analysis.frames.load_usage import list_load_usages
 from labkit.analysis.report.side_by_side_table import format_usage, side_by_side
-from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
+from labkit.analysis.summaries.load_comparison import Change, IntervalKind, LoadComparison, estimate_change
 from labkit.course import read_finding
 from labkit.course.own_stack.lab_project import READ_TARGETS, get_primary_name
 from labkit.errors import LabkitError
@@ -31,6 +31,9 @@ from labkit.results.store import Run
 QUERIES = ("get-user", "search-users")
 Pair = Mapping[str, Mapping[str, Run]]
 """The runs of one pair of loads, by step and query."""
+SERVED_BY, SECOND_BACKEND = "served_by", "second_backend"
+"""Keys of a load's facts: the nodes that served each query, and for turns the facts of the backend "before"."""
+_LATENCIES = {"p50_ms": "the median", "p90_ms": "p90", "p99_ms": "p99"}
 SERVING_SHARE = 0.8  # below 1, because an idle session reports the last scans of an earlier load up to 10 s late
 _MIN_NODE_SHARE = 0.1  # of a load's table scans; a node with less has served only health checks or the like
 _MAX_IDLE_SHARE = 0.02  # of the replicas' table scans; above 0, because a health check may scan a table
@@ -49,9 +52,13 @@ def store_load_facts(run: Run, facts: Mapping[str, Any]) -> None:
     run.update(**fields)
 
 
-def get_load_facts(run: Run) -> Mapping[str, Any]:
-    """Return the facts of `store_load_facts`; empty for any other run, such as the mixed load of a saved notebook."""
-    return dict((run.record.model_extra or {}).get(_FACTS_FIELD, {}))
+def get_load_facts(run: Run, step: str = "after") -> Mapping[str, Any]:
+    """Return the facts of `store_load_facts`; empty for any other run, such as the mixed load of a saved notebook.
+
+    If two backends took turns in the run, `step` selects one of them.
+    """
+    facts = dict((run.record.model_extra or {}).get(_FACTS_FIELD, {}))
+    return facts | facts.get(SECOND_BACKEND, {}) if step == "before" else facts
 
 
 def describe_changed_conditions(before: Run, after: Mapping[str, Any]) -> list[str]:
@@ -70,7 +77,7 @@ def describe_changed_conditions(before: Run, after: Mapping[str, Any]) -> list[s
 
 @dataclass(frozen=True)
 class ReadComparison:
-    """One or more pairs of loads. Each figure pools all pairs."""
+    """One or more pairs of loads, or with `before_url` the turns of two backends. Each figure pools all pairs."""
 
     pairs: Sequence[Pair]
 
@@ -85,8 +92,16 @@ class ReadComparison:
 
     @property
     def runs_by_step(self) -> dict[str, list[Run]]:
-        """The runs "before" and "after" the move, in the order of their pairs, for `tables.side_by_side`."""
+        """The runs "before" and "after" the move, in the order of their pairs, for `tables.side_by_side`.
+
+        A run in turns has both steps as its arms, and is listed under its query.
+        """
         return {step: [pair[step][query] for pair in self.pairs for query in QUERIES] for step in READ_TARGETS}
+
+    @property
+    def shown_pair(self) -> Pair:
+        """The runs whose limits the lab names."""
+        return self.pairs[0]
 
     @cached_property
     def _loads(self) -> dict[str, Sequence[ComparedLoad]]:
@@ -126,19 +141,43 @@ class ReadComparison:
     def describe_throughput(self) -> str:
         """Describe both queries' throughput in one sentence, and whether its change is significant."""
         described = ", and ".join(_describe_change(query, *loads) for query, loads in self._loads.items())
-        valid = [loads for loads in self._loads.values() if all(map(read_finding.is_valid, loads))]
         users = format_quantity(self.pairs[-1]["after"][QUERIES[0]].parameter("vus", int), "user")
-        move = "the move to the replicas" if self._has_moved_to_replicas() else "the move"
-        clauses = [f"After {move}, with {users}, {described}"]
-        if idle := self._describe_idle_replicas():
-            clauses.append(idle)
-        if valid and not any(estimate_change(before, after, "requests_per_s").interval for before, after in valid):
-            clauses.append(f"there is no confidence interval from {format_quantity(len(self.pairs), 'pair')} of loads")
+        clauses = [f"{self._introduce_throughput(users)} {described}"]
+        clauses += filter(None, [self._describe_idle_replicas(), self._describe_uncertainty()])
         if self.list_warnings():
             clauses.append("other conditions changed too (see the warnings)")
         if added := self._find_added_connections():
             clauses.append(f"with {join_with_and(added)}, the serving nodes also had more open connections")
         return "; ".join(clauses) + "."
+
+    def _introduce_throughput(self, users: str) -> str:
+        return f"After {'the move to the replicas' if self._has_moved_to_replicas() else 'the move'}, with {users},"
+
+    def _estimate_valid_changes(self, metric: str) -> dict[str, Change]:
+        valid = {query: loads for query, loads in self._loads.items() if all(map(read_finding.is_valid, loads))}
+        return {query: estimate_change(before, after, metric) for query, (before, after) in valid.items()}
+
+    def _describe_uncertainty(self) -> str:
+        """Say why a change may be drift of the machine's speed; "" if the order of the loads guards against that."""
+        kinds = {change.kind for change in self._estimate_valid_changes("requests_per_s").values()}
+        if kinds == {None}:
+            pairs = format_quantity(len(self.pairs), "pair")
+            return f"there is no confidence interval from {pairs} of loads, and a change may be drift of the machine"
+        if IntervalKind.PAIRS_IN_ONE_ORDER in kinds:
+            return "all pairs ran in the same order, so a steady drift of the machine looks like a change"
+        return ""
+
+    def describe_latency(self) -> str:
+        """State each significant change of a latency percentile; "" if there is none."""
+        clauses_by_query: dict[str, list[str]] = {}
+        for metric, name in _LATENCIES.items():
+            for query, change in self._estimate_valid_changes(metric).items():
+                if change.is_significant:
+                    figures = f"from {format_number(change.before)} to {format_number(change.after)} ms"
+                    clause = f"{name} {figures} ({format_relative_change(change.relative)})"
+                    clauses_by_query.setdefault(query, []).append(clause)
+        described = [f"with {query}, {join_with_and(clauses_by_query[query])}" for query in sorted(clauses_by_query)]
+        return f"These changes were significant: {'; '.join(described)}." if described else ""
 
     def _has_moved_to_replicas(self) -> bool:
         """Return whether the samples show that a replica served each query after the move."""
@@ -146,11 +185,11 @@ class ReadComparison:
 
     def _describe_idle_replicas(self) -> str:
         """Name the replicas that served neither query after the move, although others did; otherwise return ""."""
-        runs = self.runs_by_step["after"]
+        runs = [run for pair in self.pairs for run in pair["after"].values()]
         if not self._has_moved_to_replicas() or not (idle := set.intersection(*map(_find_idle_replicas, runs))):
             return ""
         serving = sorted({name for run in runs for name in list_replica_names(run)} - idle)
-        percents = self.tabulate_scans()["after"]
+        percents = self.tabulate_scans().iloc[:, -1]
         shares = join_with_and(f"{name} had {percents[name]} %" for name in sorted(idle))
         return f"of the replicas, only {join_with_and(serving)} served the reads ({shares} of the table scans)"
 
@@ -225,7 +264,8 @@ def _describe_change(name: str, before: ComparedLoad, after: ComparedLoad) -> st
         return text
     details = [format_relative_change(change.relative)]
     if change.interval:
-        details += [f"paired 95 % CI {format_change_interval(*change.interval)}", change.verdict]
+        paired = "" if change.kind is IntervalKind.WITHIN_RUN else "paired "
+        details += [f"{paired}95 % CI {format_change_interval(*change.interval)}", change.verdict]
     return f"{text} ({', '.join(details)})"
 
 

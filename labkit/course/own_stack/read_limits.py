@@ -18,13 +18,13 @@ from labkit.results.store import Run
 
 
 class ReadLimits:
-    """The limits of some loads, which are given by step and query."""
+    """The limits of some loads, which are given by step and query. A run in turns has an arm for each step."""
 
     def __init__(self, runs_by_step: Mapping[str, Mapping[str, Run]]) -> None:
         queries = next(iter(runs_by_step.values()))
         self._runs = {(query, step): runs[query] for query in queries for step, runs in runs_by_step.items()}
-        self._usages = {key: list_load_usages(run)[0] for key, run in self._runs.items()}
-        self._facts = {step: get_load_facts(runs[next(iter(queries))]) for step, runs in runs_by_step.items()}
+        self._usages = {(query, step): _select_usage(run, step) for (query, step), run in self._runs.items()}
+        self._facts = {step: get_load_facts(runs[next(iter(queries))], step) for step, runs in runs_by_step.items()}
         self._limits = {key: find_saturation(usage) for key, usage in self._usages.items()}
 
     @property
@@ -42,7 +42,11 @@ class ReadLimits:
             for (query, step), limit in self._limits.items()
         ]
         items += [tag("li", render_inline_code(note)) for note in notes if note]
-        chart = build_cpu_shares_chart({f"{query}, {step}": run for (query, step), run in self._runs.items()})
+        titled = {
+            query if len(list_load_usages(run)) > 1 else f"{query}, {step}": run
+            for (query, step), run in self._runs.items()
+        }
+        chart = build_cpu_shares_chart(titled)
         return [build_html_output(tag("ul", items)), *chart.to_cell_outputs()]
 
     def list_explanations(self) -> list[str]:
@@ -97,6 +101,11 @@ class ReadLimits:
             for query, of_query in group_by(keys, lambda key: key[0]).items()
         ]
         return " for " + " and for ".join(names)
+
+
+def _select_usage(run: Run, step: str) -> LoadUsage:
+    usages = list_load_usages(run)
+    return next((usage for usage in usages if usage.arm == step), usages[0])
 
 
 def _name_limit(limit: Saturation) -> str:

@@ -17,13 +17,28 @@ from labkit._internal.progress import is_interactive_notebook, is_unattended_not
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.charts.notebook_output import CellOutput, display_outputs
 from labkit.clusters.cluster import Cluster
-from labkit.course.own_stack import capacity, failed_requests, read_check, read_comparison, request_costs
+from labkit.course.own_stack import (
+    capacity,
+    failed_requests,
+    read_check,
+    read_comparison,
+    request_costs,
+    second_backend,
+)
 from labkit.course.own_stack.discovery import rejected_requests
 from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.discovery.user_table import find_user_table
 from labkit.course.own_stack.failed_requests import Overload
 from labkit.course.own_stack.lab_project import READ_TARGETS, LabProject
-from labkit.course.own_stack.read_comparison import QUERIES, Pair, ReadComparison, get_load_facts
+from labkit.course.own_stack.read_comparison import (
+    QUERIES,
+    SECOND_BACKEND,
+    SERVED_BY,
+    Pair,
+    ReadComparison,
+    get_load_facts,
+)
+from labkit.course.own_stack.turns_comparison import TurnsComparison
 from labkit.course.provenance.opened_runs import mark_runs_shown
 from labkit.errors import Declined, RunNotFound
 from labkit.experiments import catalogue
@@ -34,15 +49,19 @@ from labkit.results import run_labels
 from labkit.results.store import Run, read_run
 
 _MOVE_PARAMETERS = {"before": "move_reads_back", "after": "move_reads"}
+_KEEP_ON_PRIMARY = "make before_url a backend that the move does not affect, and that reads from the primary"
 _SKIP_CHECK = make_text_remedy("if a cache serves the reads, set check_reads = False to go on with a warning")
 _INDEXES = "SELECT pg_get_indexdef(indexrelid) FROM pg_index WHERE indrelid = %s::regclass ORDER BY 1"
 
 
 @dataclass(frozen=True)
 class ReadLoad:
-    """The arguments of one of lab 4's load tests: `request`, `vus`, `duration_s` and `label`."""
+    """The arguments of one of lab 4's load tests: `request`, `vus`, `duration_s` and `label`.
 
-    request: ApiRequest
+    With `before_url`, `request` is a dict after the move, so that the backends "before" and "after" take turns.
+    """
+
+    request: ApiRequest | Mapping[str, ApiRequest]
     vus: int
     duration_s: float
     label: str
@@ -61,6 +80,7 @@ class ReadLoads(LabProject):
 
         First, this moves the reads, checks which nodes serve them, and warms the backend up. Each load has a fresh
         login. With `vus="auto"`, the first step chooses the users for all. No kill is allowed until the loop has ended.
+        A later pair may have either order, and moves nothing if it begins with the step with which the last one ended.
 
         Raises ClusterError if the wrong nodes serve a query, and BadInput at statuses such as 401 and 404.
         """
@@ -81,36 +101,68 @@ class ReadLoads(LabProject):
         else:
             with contextlib.suppress(RunNotFound):  # a later pair counts only as long as this first pair does
                 mark_runs_shown(self._open_step("after").values())
-        self._move_reads(stack, step)
+        self._move_reads(stack, step, pair)
         requests = self.wait_for_backend(api.define_reads)
         if not (is_first_step and self._reuse_loads_without_replicas(stack, requests)):
             self._load_facts = self._read_facts(stack, api)
-            if not is_first_step and vus == AUTO:
-                vus = self._open_step("before")[QUERIES[0]].parameter("vus", int)
-            if step == "after":
-                self._warn_about_changes(int(vus))
-            self.check_reads(stack, requests, step, stop=self._parameters["check_reads"])
             if is_first_step:
-                self._advised_users = None
-                for sentence in request_costs.describe_costs({step: self._load_facts}):  # may explain an overload
-                    print_notice(sentence)
-            users = self._warm_up(requests, vus, probe=is_first_step)
+                users = self._prepare_first_loads(stack, requests, vus)
+            else:
+                users = self._open_step("before")[QUERIES[0]].parameter("vus", int) if vus == AUTO else int(vus)
+                self._prepare_later_loads(stack, api, requests, step, users)
+            self._checked_step = step
             for index in range(len(QUERIES)):
-                # Waiting also lets the backend finish the requests that the previous load has abandoned.
-                request = self.wait_for_backend(lambda: self._log_in(api))[index]
+                request = self._define_workload(api, step, index)
                 yield ReadLoad(request, users, self._parameters["duration_s"], self.label_load(step, pair))
         with contextlib.suppress(RunNotFound):  # the caller may have skipped a query
             self._warn_about_overload(self._open_step(step, pair))
         if pair == 1:
             self._unfinished_steps.discard(step)
 
-    def _move_reads(self, stack: Cluster, step: str) -> None:
+    def _prepare_first_loads(self, stack: Cluster, requests: Sequence[ApiRequest], vus: int | str) -> int:
+        """Check the serving nodes and the backend's capacity, and return the number of users."""
+        self.check_reads(stack, requests, "before", stop=self._parameters["check_reads"])
+        self._advised_users = None
+        for sentence in request_costs.describe_costs({"before": self._load_facts}):  # may explain an overload
+            print_notice(sentence)
+        return self._warm_up(requests, vus, probe=True)
+
+    def _prepare_later_loads(
+        self, stack: Cluster, api: BackendApi, requests: Sequence[ApiRequest], step: str, users: int
+    ) -> None:
+        """Check the serving nodes of each backend that the step measures, and warm those backends up."""
+        takes_turns = self._takes_turns(step)
+        if step == "after" and not takes_turns:
+            self._warn_about_changes(users)
+        self.check_reads(stack, requests, step, stop=self._parameters["check_reads"])
+        if takes_turns:
+            unmoved = second_backend.define_reads(api, self._before_url)
+            stop, advice = self._parameters["check_reads"], _KEEP_ON_PRIMARY
+            self._load_facts[SECOND_BACKEND] = _check_serving_nodes(stack, unmoved, "before", advice, stop=stop)[1]
+            requests = [*requests, *unmoved]
+            second_backend.check_connection_limit(stack, requests, users)
+        self._warm_up(requests, users, probe=False)
+
+    def _takes_turns(self, step: str) -> bool:
+        return step == "after" and bool(self._before_url)
+
+    def _define_workload(self, api: BackendApi, step: str, index: int) -> ApiRequest | dict[str, ApiRequest]:
+        """Log in, and return the request of a query, or for turns that of each backend."""
+        # Waiting also lets the backend finish the requests that the previous load has abandoned.
+        request = self.wait_for_backend(lambda: self._log_in(api))[index]
+        if self._takes_turns(step):
+            return {"before": second_backend.define_reads(api, self._before_url)[index], "after": request}
+        return request
+
+    def _move_reads(self, stack: Cluster, step: str, pair: int) -> None:
         command = self._parameters["move_reads"]
-        if step == "after":
+        if pair > 1 and step == self._checked_step:
+            self._checked_step = ""  # if the next check fails, a rerun moves the reads
+        elif step == "after":
             self.direct_reads("replicas", command)
         elif self._parameters["move_reads_back"]:
             self._move_reads_back()
-        elif self._is_example:
+        elif self._is_example or (pair > 1 and is_interactive_notebook()):
             self.direct_reads("primary", "")
         elif is_unattended_notebook() and stack.replicas():
             self.direct_reads("primary", command)  # without a command, a job fails now rather than after the loads
@@ -156,20 +208,9 @@ class ReadLoads(LabProject):
 
     def check_reads(self, stack: Cluster, requests: Sequence[ApiRequest], step: str, *, stop: bool) -> pd.DataFrame:
         """Return the nodes that serve each request. If they are wrong for the step, warn, or `stop` with Declined."""
-        target, table = READ_TARGETS[step], read_check.measure_requests(stack, requests)
-        if rows := "".join(
-            f"\n  - {row.Index}: {row.served_by} (scans per request: primary {row.primary}, replicas {row.replicas})"
-            for row in table[table["served_by"] != target].itertuples()
-        ):
-            reason = f"the wrong nodes served these queries:{rows}\n"
-            reason += f"{step.capitalize()} the move, the {target} must serve each query"
-            if stop:
-                move = f"make the backend read from the {target}, by hand or with {_MOVE_PARAMETERS[step]}"
-                raise Declined(reason, remedy=[make_text_remedy(f"{move}, and run this cell again"), _SKIP_CHECK])
-            print_notice(f"Warning: {reason}", in_hand_in=True)
-        table = read_check.add_row_counts(stack, requests, table)
-        for cost in read_check.COSTS:
-            self._load_facts[cost] = table.pop(cost).to_dict()
+        advice = f"make the backend read from the {READ_TARGETS[step]}, by hand or with {_MOVE_PARAMETERS[step]}"
+        table, facts = _check_serving_nodes(stack, requests, step, advice, stop=stop)
+        self._load_facts |= facts
         return table.rename(columns={group: f"scans per request, {group}" for group in READ_TARGETS.values()})
 
     def _warm_up(self, requests: Sequence[ApiRequest], vus: int | str, *, probe: bool) -> int:
@@ -206,7 +247,9 @@ class ReadLoads(LabProject):
 
     def label_load(self, step: str, pair: int = 1) -> str:
         """Return the label of a step's runs in a pair. In `labkit.collect`, all pairs have the same series."""
-        label = self.label(step if pair == 1 else f"{step} {pair}")
+        if pair == 1:
+            return self.label(step)
+        label = self.label(f"{step} {pair}")
         SERIES_NAMES[label] = step
         return label
 
@@ -224,15 +267,15 @@ class ReadLoads(LabProject):
         return comparison
 
     def _open_pairs(self) -> ReadComparison:
-        pairs = [self._open_pair(1, since="")]
+        before = self._open_step("before")
+        pairs: list[Pair] = [{"before": before, "after": self._open_step("after", since=_get_start(before))}]
+        if SECOND_BACKEND in get_load_facts(pairs[0]["after"][QUERIES[0]]):
+            return TurnsComparison(pairs)
         with contextlib.suppress(RunNotFound):
             for number in itertools.count(2):
-                pairs.append(self._open_pair(number, since=_get_start(pairs[-1]["after"])))
+                since = max(map(_get_start, pairs[-1].values()))
+                pairs.append({step: self._open_step(step, number, since) for step in READ_TARGETS})
         return ReadComparison(pairs)
-
-    def _open_pair(self, number: int, since: str) -> Pair:
-        before = self._open_step("before", number, since)
-        return {"before": before, "after": self._open_step("after", number, _get_start(before))}
 
     def _open_step(self, step: str, pair: int = 1, since: str = "") -> dict[str, Run]:
         """Open a step's newest run of each query. Raises RunNotFound unless both ran, after the UTC time `since`."""
@@ -262,6 +305,26 @@ class ReadLoads(LabProject):
             raise self._keep_first_advice(overload).to_error("the lab stops before the kill, because ")
         for run in runs.values():
             catalogue.verdicts(run, self._parameters.get("fail_if", "never"))
+
+
+def _check_serving_nodes(
+    stack: Cluster, requests: Sequence[ApiRequest], step: str, advice: str, *, stop: bool
+) -> tuple[pd.DataFrame, dict[str, Any]]:
+    """Return the scans of each request, and the facts to store with a load. Warn or `stop` if the nodes are wrong."""
+    target, table = READ_TARGETS[step], read_check.measure_requests(stack, requests)
+    if rows := "".join(
+        f"\n  - {row.Index}: {row.served_by} (scans per request: primary {row.primary}, replicas {row.replicas})"
+        for row in table[table[SERVED_BY] != target].itertuples()
+    ):
+        reason = f"the wrong nodes served these queries:{rows}\n"
+        reason += f"{step.capitalize()} the move, the {target} must serve each query"
+        if stop:
+            raise Declined(reason, remedy=[make_text_remedy(f"{advice}, and run this cell again"), _SKIP_CHECK])
+        print_notice(f"Warning: {reason}", in_hand_in=True)
+    table = read_check.add_row_counts(stack, requests, table)
+    return table.drop(columns=read_check.COSTS), {
+        name: table[name].to_dict() for name in (*read_check.COSTS, SERVED_BY)
+    }
 
 
 def _get_start(runs: Mapping[str, Run]) -> str:

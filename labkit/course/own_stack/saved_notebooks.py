@@ -42,6 +42,7 @@ class SavedNotebookSupport(LossExperiments):
         for load in self._prepare_step(stack, api, step, pair, vus):
             if vus == AUTO:
                 self._parameters["vus"] = self._automatic_users = load.vus
+            assert isinstance(load.request, ApiRequest)  # these copies have no `before_url`
             yield load.request
 
     def should_run(self, stack: ComposeCluster, mode: str) -> bool:

@@ -14,7 +14,8 @@ import pandas as pd
 from labkit._internal.number_formatting import (
     join_with_and,
 )
-from labkit._internal.progress import print_notice
+from labkit._internal.optional_readings import OptionalReading
+from labkit._internal.progress import is_interactive_notebook, print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import build_html_output, display_outputs
@@ -24,6 +25,7 @@ from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.replica_lag import match_replication_rows
 from labkit.clusters.stall_diagnosis import diagnose_waiting_commits
 from labkit.course import lab_report
+from labkit.course.own_stack import second_backend
 from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.loss_experiments import check_streaming
 from labkit.course.own_stack.quota_loads import QuotaLoads
@@ -52,6 +54,7 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
     """The steps and checks that lab 4's cells call. Results come from stored runs, and survive a kernel restart.
 
     `name` is the project to measure: `project`, or `example` if that is empty. `modes` lists the loss experiments.
+    `before_url` is the address of a second backend that keeps reading from the primary, for a comparison in turns.
     """
 
     def find_backend(self, stack: ComposeCluster, parameters: MutableMapping[str, Any]) -> BackendApi:
@@ -61,7 +64,20 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
         if len(stack.nodes) > 1:
             check_streaming(stack)
         self._warn_about_failover(stack)
-        return self._find_api(stack, parameters)
+        api = self._find_api(stack, parameters)
+        if self._before_url:
+            if self._before_url.rstrip("/") == api.url.rstrip("/"):
+                raise BadInput("before_url: this is the address in `url`; the turns need a second backend")
+            second_backend.define_reads(api, self._before_url)
+        return api
+
+    def suggest_second_backend(self, stack: ComposeCluster, api: BackendApi) -> None:
+        """Print the command that starts a backend for `before_url`, if a service of your project is the backend."""
+        if self._before_url or self._is_example:
+            return
+        with OptionalReading():
+            if advice := second_backend.describe_start(stack, api.url):
+                print_notice(advice)
 
     def check_replicas(self, stack: ComposeCluster) -> None:
         """Raise ClusterError unless there are streaming replicas. Warn of a problem with the failover or commits."""
@@ -93,7 +109,7 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
             mark_runs_shown(first_loads.values())
             limits, note = ReadLimits({"before": first_loads}), self._suggest_quota(first_loads)
         else:
-            limits, note = ReadLimits(reads.pairs[0]), reads.describe_added_connections()
+            limits, note = ReadLimits(reads.shown_pair), reads.describe_added_connections()
             if len(reads.pairs) > 1:
                 display_outputs([build_html_output(f"These are the limits of pair 1 of {len(reads.pairs)}.")])
         display_outputs(limits.build_outputs([*limits.list_explanations(), note]))
@@ -118,8 +134,12 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
 
     def show_finding(self, reads: ReadComparison) -> None:
         """Display the finding as a list, and a chart of the reads, with those under a CPU quota."""
-        limits, with_quota = ReadLimits(reads.pairs[0]), self._open_quota_pair(reads)
-        lines = {"Reads": reads.describe_throughput(), "Primary": reads.describe_primary()}
+        limits, with_quota = ReadLimits(reads.shown_pair), self._open_quota_pair(reads)
+        lines = {
+            "Reads": reads.describe_throughput(),
+            "Latency": reads.describe_latency(),
+            "Primary": reads.describe_primary(),
+        }
         limit = {"Limit": limits.summarize()}
         lines = limit | lines if limits.has_failure_cause or limits.is_labkit_a_limit else lines | limit
         if with_quota:
@@ -136,7 +156,8 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
 
 
 def _check_repeatable(stack: Cluster, parameters: Mapping[str, Any]) -> None:
-    missing = [name for name in ("move_reads", "move_reads_back") if not parameters[name]]
+    commands = () if is_interactive_notebook() else ("move_reads", "move_reads_back")  # a person can make the moves
+    missing = [name for name in commands if not parameters[name]]
     if not stack.replicas():
         missing.append("a streaming replica")
     if missing:

@@ -218,7 +218,8 @@ def test_failed_reads_stop_the_kill_and_all_parts_of_the_report_share_their_figu
     assert re.search(r"\(−.* … \+.*\)", table.loc[("get-user", "requests", "p99, ms"), "change"])
 
 
-def test_401_responses_that_begin_during_a_load_are_explained_by_the_token(lab, stack, api):
+def test_401_responses_that_begin_during_a_load_are_explained_by_the_token(lab, stack, api, parameters):
+    parameters["move_reads_back"] = ":"
     request, statuses = next(lab.prepare_loads(stack, api, "before", pair=2)), iter([200] * 2)
     api.routes[request.name] = lambda: time.sleep(0.02) or next(statuses, 401)
     with pytest.raises(labkit.BadInput, match=r"probably expired, about \d+ s after the login"):
