@@ -67,7 +67,7 @@ REBUILD  := $(if $(wildcard $(VENV)/pyvenv.cfg),$(shell $(CHECK_VENV_PYTHON) || 
 RELOCATE := $(if $(REBUILD),,$(if $(wildcard $(VENV)/lib/*/site-packages/*.dist-info),relocate-venv))
 
 .PHONY: relocate-venv rebuild-venv
-.PHONY: help report docker-report homework notebook-report lab site unit test test-more test-all coverage walks check generated bench bench-speed sample example-report evidence release clean install install-dev
+.PHONY: help report docker-report homework notebook-report lab site unit test test-more test-all coverage walks check generated bench bench-speed sample example-report _example-report-lab-4 evidence release clean install install-dev
 
 help:
 	@echo "make report   measure, and write one HTML file   (USERS=1000000 VUS=1000 DURATION=300: as large as the original; PROCESSES=4: load generators)"
@@ -174,7 +174,20 @@ example-report: install
 	rm -rf docs/example_report
 	$(BIN)/labkit hand-in build/lab1.ipynb build/lab2.ipynb -o docs/example_report/README.md
 	cp docs/example_report/$$(grep -o -m 1 'README_files/[^)]*' docs/example_report/README.md) docs/finding.png
-	$(PAPERMILL) notebooks/labs/4_your_own_stack.ipynb build/lab4.ipynb -p repeats 3 -p fail_if invalid
+	$(MAKE) --no-print-directory _example-report-lab-4
+
+# Lab 4 refuses before_url on an example that it starts itself, so start the example here, as a student starts a project.
+_example-report-lab-4: export COMPOSE_PROJECT_NAME = labkit-example
+_example-report-lab-4: export COMPOSE_FILE = $(CURDIR)/examples/own_stack/compose.yaml
+_example-report-lab-4: MOVE = docker compose up --detach --wait --no-build --no-deps backend
+_example-report-lab-4: install
+	mkdir -p build
+	trap 'docker rm --force labkit-example-before; docker compose down --volumes' EXIT; trap 'exit 130' INT TERM; \
+	docker compose up --build --detach --wait && \
+	docker compose run --detach --no-deps --name labkit-example-before --publish 127.0.0.1:8081:8080 backend && \
+	$(PAPERMILL) notebooks/labs/4_your_own_stack.ipynb build/lab4.ipynb -p project $$COMPOSE_PROJECT_NAME \
+	  -p before_url http://127.0.0.1:8081 -p move_reads 'READ_FROM=replicas $(MOVE)' -p move_reads_back 'READ_FROM=primary $(MOVE)' \
+	  -p allow_undo True -p allow_quota True -p fail_if invalid
 	rm -rf docs/example_report_lab_4
 	$(BIN)/labkit hand-in build/lab4.ipynb -o docs/example_report_lab_4/README.md
 
