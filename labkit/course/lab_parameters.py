@@ -88,9 +88,8 @@ class LabParameters(Parameters):
         known = cls._list_names(namespace)
         possible_tags = [*cls.without_spelling_check, *cls.revision_by_parameter]
         problems = notebook_parameters.check_parameter_names(namespace, [*known, *cls.unchecked], possible_tags)
-        for name in known:
-            if name in cls.revision_by_parameter and name in namespace:
-                cls._replace_tag_by_default(namespace, name)
+        for name in sorted(cls.revision_by_parameter.keys() & known & namespace.keys()):
+            cls._replace_tag_by_default(namespace, name)
         values = cls._select_used_values({name: namespace[name] for name in known if name in namespace})
         try:
             parameters = cls.build(values)
@@ -98,12 +97,16 @@ class LabParameters(Parameters):
             problems += error.problems
         if problems:
             raise BadInput(problems)
-        for name, value in values.items():
-            parsed = AUTO if parameters.is_automatic(name) else getattr(parameters, name)
-            is_text = isinstance(value, str) or isinstance(parsed, str)  # `-p cluster_name 10` passes a number
-            if (value is None and name not in cls.passed_on_if_none) or (value is not None and is_text):
-                namespace[name] = int(parsed) if isinstance(parsed, float) and parsed.is_integer() else parsed
+        parameters._replace_variables(namespace, values)
         return parameters
+
+    def _replace_variables(self, namespace: MutableMapping[str, Any], values: Mapping[str, Any]) -> None:
+        """Replace each of the given `values` that is None or of the wrong type by its parsed value."""
+        for name, value in values.items():
+            parsed = AUTO if self.is_automatic(name) else getattr(self, name)
+            is_text = isinstance(value, str) or isinstance(parsed, str)  # `-p cluster_name 10` passes a number
+            if (value is None and name not in self.passed_on_if_none) or (value is not None and is_text):
+                namespace[name] = int(parsed) if isinstance(parsed, float) and parsed.is_integer() else parsed
 
     @classmethod
     def _check_revision(cls, revision: int | None) -> None:
