@@ -262,9 +262,7 @@ def _validate_arguments(
     api = http_arguments.build_api_arms(workload)
     if api:
         problems += http_arguments.list_http_problems(api, on, given, executor)
-        values = {name: value for name, value in values.items() if name not in http_arguments.SQL_ONLY_OPTIONS}
-        values |= {"workload": names.API, "url": ", ".join(each.origin.url for each in api.values())}
-        targets = {arm: [node for node in cluster.member_nodes if roles[node.name]] for arm in api}
+        values, targets = _convert_to_http_options(values, api), _list_nodes_behind_backends(cluster, roles, api)
     else:
         values |= _convert_workload_to_options(workload, problems)
         targets = _resolve_targets(cluster, roles, on, problems)
@@ -281,18 +279,8 @@ def _validate_arguments(
     if api:
         connections = options.connections if "connections" in given else http_arguments.choose_connection_count(options)
         options = options.model_copy(update={"workload": next(iter(api.values())).name, "connections": connections})
-        return ValidatedLoadTest(
-            cluster,
-            options,
-            _build_api_targets(api, targets, connections),
-            None,
-            executor,
-            label,
-            note,
-            api,
-            queries,
-            live,
-        )
+        backends = _build_api_targets(api, targets, connections)
+        return ValidatedLoadTest(cluster, options, backends, None, executor, label, note, api, queries, live)
     options = _fit_connections(cluster, options, on, targets, is_default="connections" not in given)
     serving = _build_arms(cluster, roles, targets, options, follows_failover=in_background and on == "primary")
     check_connection_counts(options, serving)
@@ -371,6 +359,17 @@ def _build_arms(
             standbys = [node for node in cluster.member_nodes if node not in nodes]
             serving[arm] = FailoverAwarePrimaryTarget(nodes, options.connections, standbys=standbys)
     return serving
+
+
+def _convert_to_http_options(values: Mapping[str, Any], arms: Mapping[str, ApiWorkload]) -> dict[str, Any]:
+    applicable = {name: value for name, value in values.items() if name not in http_arguments.SQL_ONLY_OPTIONS}
+    return applicable | {"workload": names.API, "url": ", ".join(workload.origin.url for workload in arms.values())}
+
+
+def _list_nodes_behind_backends(
+    cluster: Cluster, roles: Mapping[str, str | None], arms: Collection[str]
+) -> dict[str, list[Node]]:
+    return {arm: [node for node in cluster.member_nodes if roles[node.name]] for arm in arms}
 
 
 def _build_api_targets(

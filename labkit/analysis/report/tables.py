@@ -379,6 +379,11 @@ def _describe_checksums(run: Run) -> str:
     return f"of {files}, {' and '.join(record_files)}"
 
 
+def _describe_backends(run: Run) -> dict[str, str]:
+    backends = run.record.arm_backends.items()
+    return {f"backend of {arm}": f"{each.name} at {each.url}" if each.name else each.url for arm, each in backends}
+
+
 def _collect_run_conditions(run: Run) -> dict[str, str]:
     record = run.record
     host, git, version = record.host, record.git, record.versions.get("labkit")
@@ -392,10 +397,7 @@ def _collect_run_conditions(run: Run) -> dict[str, str]:
         "PostgreSQL": record.postgresql and record.postgresql.version,
         "labkit": f"{version}, commit {git.commit[:10]}{' + changes' if git.dirty else ''}" if git else version,
         "servers": f"{servers}, {record.provider}",
-        **{
-            f"backend of {arm}": f"{each.name} at {each.url}" if each.name else each.url
-            for arm, each in record.arm_backends.items()
-        },
+        **_describe_backends(run),
         "checksums": _describe_checksums(run),
         "sampling cost": record.sampler and f"{format_measurement(100 * record.sampler.cost_fraction)} % of a core",
     }

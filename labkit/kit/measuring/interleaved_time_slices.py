@@ -120,11 +120,9 @@ def _measure_in_turns(
 ) -> InterleavedResult:
     """Measure each arm for `duration_s` in turns. Record the totals, or why the arms could not be interleaved."""
     arms[0].prepare_servers()
-    nodes = [
-        node for arm in arms if isinstance(arm.target_provider, ServingNodes) for node in arm.target_provider.nodes
-    ]
+    nodes = _list_nodes(arms)
     node_cpus = min(filter(None, map(get_cpu_limit, nodes)), default=None)
-    is_separate = arms[0].cell.phase == SEPARATE_TURNS
+    is_separate, is_api = arms[0].cell.phase == SEPARATE_TURNS, isinstance(arms[0].load, ApiWorkload)
     result = InterleavedResult(workload=arms[0].cell.workload, node_cpus=node_cpus, separate=is_separate)
     reads.bar.add_to_total(-len(arms) * p.estimate_time_in_turns_s(duration_s))  # replace the estimate
     with reuse_connections():
@@ -137,23 +135,24 @@ def _measure_in_turns(
     stats_timer = _DockerStatsTimer([] if is_separate else nodes)
     with _connect_arms(reads, loads, stats_timer.time_one_reading) as paces:
         service_s = max(pace.mean_s for pace in paces.values())
-        if isinstance(arms[0].load, ApiWorkload):
-            needed_s, reason = _fit_turns_to_backends(paces, duration_s)
-            arms = [_add_pace(arm, paces[arm.cell.arm]) for arm in arms]
-        else:
-            needed_s, reason = _fit_turns_to_nodes(service_s)
+        needed_s, reason = _fit_turns_to_backends(paces, duration_s) if is_api else _fit_turns_to_nodes(service_s)
         if reason:
             return _record_result(reads.run, result.with_changes(skipped=reason))
         shortest_s = max(MIN_TURN_S, needed_s, stats_timer.min_turn_s)
         rounds, turn_s = _divide_into_turns(duration_s, shortest_s, has_quota=node_cpus is not None)
         # An idle server has its full CPU quota left, so under a quota the lead-in lasts a whole quota period.
         runner = reads.with_fixed_warmup(_LEAD_IN_S if node_cpus is None else max(_LEAD_IN_S, PERIOD_S))
-        blocks = _run_turns(runner, _plan_turns(arms, rounds, turn_s, p.seed))
+        blocks = _run_turns(runner, _plan_turns(_add_paces(arms, paces), rounds, turn_s, p.seed))
     record_host_cpu(reads.run, reads.sampler)
     by_arm = group_by(blocks, lambda block: block.arm)
     totals = {arm.cell.arm: _sum_turns(reads.run, by_arm[arm.cell.arm]) for arm in arms}
     result = _record_result(reads.run, result.with_changes(turn_s=turn_s, arms=totals))
     return result if solo_reader is None else _add_solo_readings(reads, loads, solo_reader, service_s)
+
+
+def _list_nodes(arms: Arms) -> list[Node]:
+    providers = [arm.target_provider for arm in arms if isinstance(arm.target_provider, ServingNodes)]
+    return [node for provider in providers for node in provider.nodes]
 
 
 def _fit_turns_to_nodes(service_s: float) -> tuple[float, str]:
@@ -172,9 +171,16 @@ def _fit_turns_to_backends(paces: Mapping[str, ArmPace], duration_s: float) -> t
     return p99_s, reason if MIN_ROUNDS * p99_s > duration_s else ""
 
 
-def _add_pace(arm: ScheduledBlock[TargetProvider], pace: ArmPace) -> ScheduledBlock[TargetProvider]:
-    cell = arm.cell.with_changes(expected_mean_ns=round(1e9 * pace.mean_s), expected_p99_ns=round(1e9 * pace.p99_s))
-    return dataclasses.replace(arm, cell=cell)
+def _add_paces(arms: Arms, paces: Mapping[str, ArmPace]) -> Arms:
+    """Give each arm on an HTTP backend the latency of its warm-up."""
+    if not isinstance(arms[0].load, ApiWorkload):
+        return arms
+    paced = []
+    for arm in arms:
+        mean_s, p99_s = paces[arm.cell.arm]
+        cell = arm.cell.with_changes(expected_mean_ns=round(1e9 * mean_s), expected_p99_ns=round(1e9 * p99_s))
+        paced.append(dataclasses.replace(arm, cell=cell))
+    return paced
 
 
 def _add_time_to_fill_queue(reads: PreparedLoad, turn: ScheduledBlock[TargetProvider]) -> PreparedLoad:
