@@ -12,9 +12,10 @@ import pytest
 import labkit
 from labkit.analysis.frames.saturation_rules import describe_saturated_container
 from labkit.clusters.waiting import wait_until
+from labkit.kit.measuring import interleaved_time_slices
 from labkit.results.schema.events import ProbeFailed, ProbeRecovered
 from labkit.results.store import Run
-from tests.fixtures.compose_stacks import AWKWARD, Project, running
+from tests.fixtures.compose_stacks import AWKWARD, READY_S, Project, running
 
 pytestmark = [pytest.mark.needs("docker"), pytest.mark.xdist_group("container-metrics")]
 
@@ -50,6 +51,41 @@ def test_backend_at_its_cpu_limit_is_measured_and_named(project: Project) -> Non
     assert "postgres-exporter" not in cpu
     assert len(set(cpu.values())) == len(cpu)
     assert "backend (container)" in run.report().read_text()
+
+
+def test_second_container_of_the_backend_is_measured_and_named_for_its_own_arm(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = "labkit.clusters.providers.docker.stats_reader.StatsReader.read_files"
+    monkeypatch.setattr(files, lambda _: None)  # as with Docker Desktop
+    monkeypatch.setattr(interleaved_time_slices, "MAX_TURNS", 3)
+    second = f"{project.name}-second"
+    project.compose("run", "--detach", "--no-deps", f"--name={second}", "--publish=127.0.0.1::8080", "backend")
+    try:
+        wait_until(lambda: "running" in _read_error_log(second), READY_S, "the second backend")
+        stack, names = labkit.compose(project.name), {"old": "backend", "new": second}
+        assert ([node.name for node in stack.nodes], second in stack.containers) == (["db-master", "db-slave1"], False)
+        assert stack.containers["backend"].container().name == project.container("backend")
+        users, requests = stack.primary().sql("SELECT id FROM users"), {}
+        for arm, container in {"old": project.container("backend"), "new": second}.items():
+            api = labkit.http(f"http://{_run_docker('port', container, '8080').strip()}")
+            api = api.login("/login", json={"id": users.id[0], "password": "secret"})
+            requests[arm] = api.get("/user/get/{id}", users)
+            _run_docker("update", "--cpus=0.05", container)
+        run = labkit.load_test(stack, requests, vus=8, duration_s=6)
+    finally:
+        _run_docker("rm", "--force", second)
+
+    cpu = run.resources().groupby(["arm", "node"])["cpu_percent"].mean()
+    for arm, other in [("old", "new"), ("new", "old")]:
+        assert cpu[arm, names[arm]] == pytest.approx(5, rel=0.25)
+        assert cpu[other, names[arm]] < 1
+        assert f"For {arm}, the limit was probably the CPU quota of {names[arm]}:" in run.answer.heading
+    assert dict(labkit.frames.saturation(run)[["arm", "node"]].to_numpy()) == names
+
+
+def _read_error_log(container: str) -> str:
+    return subprocess.run(["docker", "logs", container], capture_output=True, text=True, check=True).stderr
 
 
 def _is_measured(run: Run) -> bool:

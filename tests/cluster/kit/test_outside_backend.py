@@ -20,6 +20,7 @@ from labkit.clusters.system.local_ports import find_free_ports
 from labkit.clusters.system.socket_holders import find_listeners
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
+from labkit.kit.measuring import interleaved_time_slices
 from labkit.kit.measuring.outside_backend import find_outside_backend
 from labkit.metrics.backend_process_probe import BackendProcessProbe
 from tests.fixtures.compose_stacks import AWKWARD, READY_S, running
@@ -167,6 +168,25 @@ def test_tunnel_is_not_the_backend(stack, port, monkeypatch):
     text = labkit.frames.saturation(run).iloc[0]["text"]
     assert "backend was not measured" in text
     assert "other programs" not in text
+
+
+def test_each_process_is_measured_for_its_own_arm_and_a_busy_one_limits_no_other(cluster, monkeypatch):
+    monkeypatch.setattr(interleaved_time_slices, "MAX_TURNS", 3)
+    old, new = find_free_ports(2, 0, ["old", "new"])
+    with run_process(old), run_process(new):
+        arms = {"old": old, "new": new, "old again": old}
+        requests = {arm: labkit.http(f"http://127.0.0.1:{port}").get("/") for arm, port in arms.items()}
+        run = labkit.load_test(cluster, requests, vus=2, duration_s=3)
+    names = {"old": "backend", "new": "backend 2", "old again": "backend"}
+    assert {arm: each.name for arm, each in run.record.arm_backends.items()} == names
+    cpu = run.resources().groupby(["arm", "node"])["cpu_percent"].mean()
+    for row in run.table().itertuples():
+        assert cpu[row.arm, names[row.arm]] == pytest.approx(100 * row.requests_per_s * REQUEST_CPU_S, rel=0.3)
+        assert cpu[row.arm, "backend" if row.arm == "new" else "backend 2"] < 5
+    # Let only an idle process look like one busy thread.
+    monkeypatch.setattr(saturation_rules, "_ONE_CORE_PERCENT", (0, 5))
+    monkeypatch.setattr(saturation_rules, "_ONE_TASK", (0, 1.5))
+    assert "one core" not in set(labkit.frames.saturation(run)["kind"])
 
 
 def test_listener_is_found_without_the_machines_list_of_sockets(port, monkeypatch):
