@@ -35,7 +35,7 @@ SELECT current_setting('max_connections')::int,
            + coalesce(current_setting('reserved_connections', true)::int, 0)"""  # the latter exists from PostgreSQL 16
 _FILL_S, _POLL_S = 1.0, 0.05
 _SHRINK_POOLS = make_text_remedy(
-    "give both backends smaller pools of the same size, or raise max_connections on the replicas and then on the "
+    "limit both backends to smaller pools of the same size, or raise max_connections on the replicas and then on the "
     "primary; restart both backends, and run this cell again"
 )
 _CHECK_SECOND = make_text_remedy("start the second backend, or correct before_url and run the first two code cells")
@@ -67,7 +67,7 @@ def check_connection_limit(stack: Cluster, requests: Sequence[ApiRequest], vus: 
             time.sleep(_POLL_S)
     if peak >= limit - reserved:
         reason = (
-            f"the lab stops before the turns, because the pools of both backends do not fit: {peak} connections were "
+            f"the lab stops before the turns, because the two backends leave no connection free: {peak} were "
             f"open, and max_connections is {limit}, of which {reserved} are reserved"
         )
         raise Declined(reason, node=primary.name, remedy=_SHRINK_POOLS)
@@ -86,8 +86,9 @@ def describe_start(stack: ComposeCluster, url: str) -> str:
             "For a comparison with a confidence interval, start a second backend before you move the reads. Run this "
             "on the host, with the environment variables with which you started the stack:\n\n"
             f"    docker compose {' '.join(_list_project_options(labels))} run {options}\n\n"
-            f'Then set before_url = "{address.scheme}://127.0.0.1:{port}{address.path}" and repeats = 1, and run all '
-            f"cells again. After the lab, remove that backend:\n\n    docker rm -f {name}"
+            "If the lab already waits for the move, interrupt the kernel, and leave the reads on the primary. Set "
+            f'before_url = "{address.scheme}://127.0.0.1:{port}{address.path}" and repeats = 1, and run all cells '
+            f"again. After the lab, remove that backend:\n\n    docker rm -f {name}"
         )
     return ""
 
