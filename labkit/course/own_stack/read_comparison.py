@@ -118,11 +118,8 @@ class ReadComparison:
 
     def tabulate_scans(self) -> pd.DataFrame:
         """Return each node's share of the table scans in each step, in percent."""
-        shares = {}
-        for step in READ_TARGETS:
-            counts = pd.DataFrame([count_scans(run) for pair in self.pairs for run in pair[step].values()]).sum()
-            shares[step] = 100 * counts / counts.sum()
-        return pd.DataFrame(shares).fillna(0).round().astype(int).rename_axis("node")
+        shares = {step: _compute_scan_percents(runs) for step, runs in self.runs_by_step.items()}
+        return pd.DataFrame(shares).fillna(0).astype(int).rename_axis("node")
 
     def chart(self, with_quota: Mapping[str, Run] | None = None) -> Chart:
         """Chart each query's throughput and latency, and those of the loads `with_quota`, which are given by step."""
@@ -189,7 +186,7 @@ class ReadComparison:
         if not self._has_moved_to_replicas() or not (idle := set.intersection(*map(_find_idle_replicas, runs))):
             return ""
         serving = sorted({name for run in runs for name in list_replica_names(run)} - idle)
-        percents = self.tabulate_scans().iloc[:, -1]
+        percents = _compute_scan_percents(runs)
         shares = join_with_and(f"{name} had {percents[name]} %" for name in sorted(idle))
         return f"of the replicas, only {join_with_and(serving)} served the reads ({shares} of the table scans)"
 
@@ -290,6 +287,11 @@ def _find_idle_replicas(run: Run) -> set[str]:
     scans = count_scans(run)
     threshold = _MAX_IDLE_SHARE * sum(scans[name] for name in replicas)
     return {name for name in replicas if scans[name] < threshold}
+
+
+def _compute_scan_percents(runs: Sequence[Run]) -> pd.Series[int]:
+    counts = pd.DataFrame(map(count_scans, runs)).sum()
+    return (100 * counts / counts.sum()).fillna(0).round().astype(int)
 
 
 def _count_serving_connections(load: ComparedLoad) -> float:

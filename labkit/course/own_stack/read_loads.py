@@ -86,6 +86,8 @@ class ReadLoads(LabProject):
         """
         if (step, pair) == ("after", 1) and (command := self.describe_move(self._parameters["move_reads"])):
             display_outputs([CellOutput({"text/markdown": command})])
+        if pair > 1:
+            print_notice(f"Pair {pair}: the loads {step} the move, with the reads on the {READ_TARGETS[step]}.")
         for load in self._prepare_step(stack, api, step, pair, vus):
             earlier = run_labels.find_runs_with_label(paths.runs_folder(), load.label)
             yield load
@@ -322,9 +324,7 @@ def _check_serving_nodes(
             raise Declined(reason, remedy=[make_text_remedy(f"{advice}, and run this cell again"), _SKIP_CHECK])
         print_notice(f"Warning: {reason}", in_hand_in=True)
     table = read_check.add_row_counts(stack, requests, table)
-    return table.drop(columns=read_check.COSTS), {
-        name: table[name].to_dict() for name in (*read_check.COSTS, SERVED_BY)
-    }
+    return table.drop(columns=read_check.COSTS), {name: table[name].to_dict() for name in table}
 
 
 def _get_start(runs: Mapping[str, Run]) -> str:

@@ -80,15 +80,15 @@ def describe_start(stack: ComposeCluster, url: str) -> str:
         return ""
     for container, inner_port in _find_publishing_services(stack, address.port or 80):
         port, labels = _choose_port(address.port or 80), container.labels
-        name = f"{labels[PROJECT_LABEL]}-{labels[SERVICE_LABEL]}-before"
+        name = f"{labels[SERVICE_LABEL]}-before"
         options = f"-d --no-deps --name {name} -p 127.0.0.1:{port}:{inner_port} {labels[SERVICE_LABEL]}"
         return (
             "For a comparison with a confidence interval, start a second backend before you move the reads. Run this "
             "on the host, with the environment variables with which you started the stack:\n\n"
             f"    docker compose {' '.join(_list_project_options(labels))} run {options}\n\n"
             "If the lab already waits for the move, interrupt the kernel, and leave the reads on the primary. Set "
-            f'before_url = "{address.scheme}://127.0.0.1:{port}{address.path}" and repeats = 1, and run all cells '
-            f"again. After the lab, remove that backend:\n\n    docker rm -f {name}"
+            f'before_url = "{address.scheme}://127.0.0.1:{port}{address.path}", and run all cells again. '
+            f"After the lab, remove that backend:\n\n    docker rm -f {name}"
         )
     return ""
 

@@ -72,8 +72,11 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
         return api
 
     def suggest_second_backend(self, stack: ComposeCluster, api: BackendApi) -> None:
-        """Print the command that starts a backend for `before_url`, if a service of your project is the backend."""
-        if self._before_url or self._is_example:
+        """Print the command that starts a backend for `before_url`, if a service of your project is the backend.
+
+        It prints nothing with `before_url`, or with `repeats` above 1.
+        """
+        if self._before_url or self._is_example or self._parameters["repeats"] > 1:
             return
         with OptionalReading():
             if advice := second_backend.describe_start(stack, api.url):

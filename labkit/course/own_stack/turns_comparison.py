@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 import pandas as pd
 
-from labkit.course.own_stack.lab_project import IN_TURNS, READ_TARGETS
+from labkit.course.own_stack.lab_project import IN_TURNS, READ_TARGETS, get_primary_name
 from labkit.course.own_stack.read_comparison import (
     QUERIES,
     SERVED_BY,
     Pair,
     ReadComparison,
-    count_scans,
     get_load_facts,
+    list_replica_names,
 )
 from labkit.results.store import Run
 
@@ -38,13 +38,16 @@ class TurnsComparison(ReadComparison):
         return dict.fromkeys(READ_TARGETS, self._turns)
 
     def get_first_pair(self, query: str) -> dict[str, Run]:
-        return {query: self._turns[query]}
+        return {"": self._turns[query]}  # the arms have the names of the steps
 
     def tabulate_scans(self) -> pd.DataFrame:
-        """Return one column, because PostgreSQL reports scans too late to assign them to a turn."""
-        counts = pd.DataFrame(map(count_scans, self._turns.values())).sum()
-        shares = pd.DataFrame({f"both backends, {IN_TURNS}": 100 * counts / counts.sum()})
-        return shares.fillna(0).round().astype(int).rename_axis("node")
+        """Return the shares from the check of each backend, because PostgreSQL reports scans too late for turns."""
+        run, shares = self._turns[QUERIES[0]], {}
+        names = {"primary": get_primary_name(run), "replicas": " + ".join(list_replica_names(run))}
+        for step in READ_TARGETS:
+            scans = pd.Series({name: sum(get_load_facts(run, step)[group].values()) for group, name in names.items()})
+            shares[step] = 100 * scans / scans.sum()
+        return pd.DataFrame(shares).fillna(0).round().astype(int).rename_axis("node")
 
     def list_warnings(self) -> list[str]:
         return []  # both arms of a run had the same users, table and requests

@@ -106,6 +106,7 @@ def moves(stack, monkeypatch):
         node = moves.others.get(port, moves.backend).node
         row = dict.fromkeys(["primary", "replicas", *read_check.COSTS[:3]], 0.0)
         row["served_by"] = "primary" if node.name == nodes["primary"].name else "replicas"
+        row[row["served_by"]] = 1.0
         return pd.DataFrame([row] * len(requests), [each.name for each in requests])
 
     monkeypatch.setattr(lab_project, "wait_for_enter", move)
@@ -165,10 +166,11 @@ def test_two_backends_give_the_finding_the_table_and_the_charts(request, stack, 
         assert re.search(rf"{query} went from {before} to {after} requests/s \(−[^)]*CI[^)]*, significant\)", finding)
         before, after, _ = table.loc[query, "requests", "p50, ms"]
         assert f"with {query}, the median from {before} to {after} ms (+" in finding
-        assert labkit.plots.side_by_side(reads.get_first_pair(query), "throughput").axes[1].lines
+        titles = [ax.get_title() for ax in labkit.plots.side_by_side(reads.get_first_pair(query), "throughput").axes]
+        assert [title.removeprefix(f"{query}, ") for title in titles] == ["before", "after"]
     assert "took turns" in finding
     assert not re.search("drift|other conditions|served get-user", finding)
-    assert reads.tabulate_scans().to_numpy().min() > 0
+    assert reads.tabulate_scans().to_dict() == {"before": {"pg1": 100, "pg2": 0}, "after": {"pg1": 0, "pg2": 100}}
 
 
 def test_second_backend_that_follows_the_move_stops_the_lab_or_is_named(request, stack, moves):
