@@ -33,6 +33,12 @@ def _shows_more_than_picture(html: str) -> bool:
     return "<table" in html or ("<img" in html and bool(BeautifulSoup(html, "html.parser").get_text().strip()))
 
 
+def _read_alt_text(metadata: Mapping[str, Any]) -> dict[str, str]:
+    """Return a picture's `alt`, which IPython's Image and nbconvert keep in the metadata, as the bundle's text."""
+    of_pictures = [value for kind, value in metadata.items() if kind.startswith("image/") and isinstance(value, dict)]
+    return next(({"text/plain": str(each["alt"])} for each in of_pictures if each.get("alt")), {})
+
+
 def _apply_terminal_codes(text: str) -> str:
     """Return text as Jupyter shows it: without ANSI codes, and overwritten after a carriage return."""
     lines = outputs.strip_ansi_codes(text).split("\n")
@@ -50,7 +56,7 @@ class BundleConverter:
     def convert_output(self, output: Mapping[str, Any]) -> str:
         """Convert a displayed result, or an error's message without its traceback."""
         if "ename" not in output:
-            return self._convert_bundle(output.get("data", {}))
+            return self._convert_bundle({**output.get("data", {}), **_read_alt_text(output.get("metadata", {}))})
         # Mask the message alone: after a name such as InvalidPassword, its first word would look like a secret.
         parts = [self._masker.mask_text(_apply_terminal_codes(output.get(key, ""))) for key in ("ename", "evalue")]
         return outputs.format_code_block(": ".join(filter(None, parts)).rstrip())
