@@ -49,5 +49,24 @@ def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(request, execution,
     assert mode in conditions
     standby_names = "" if mode == "async" else f"{mode} (pg1, pg2, pg3)"
     assert f"SET synchronous_standby_names = '{standby_names}';" in evidence
+    other_names = "ANY 1 (pg1, pg2, pg3)" if mode == "async" else ""
+    assert f"SET synchronous_standby_names = '{other_names}';" in evidence
+    titles = [f"main ({mode})", f"control ({'ANY 1' if mode == 'async' else 'async'})"]
+    steps = render_on_github(evidence)
+    assert all(title in steps.img["alt"] for title in titles)
+    assert steps.find("em", string=steps.img["alt"])
+    (positions,) = (table for table in steps("table") if "received" in table.text)
+    assert [row.td.text for row in positions.tbody("tr") if row.td.text] in (
+        titles,
+        [*sorted(titles * 2, key=titles.index)],
+    )
+    assert len(re.findall(r"0/[0-9A-F]+", positions.text)) == 8
+
+    speeds = [[cell.text for cell in row("td")] for row in page("tbody")[1]("tr")]
+    assert [name for name, *_ in speeds] == titles
+    for _, rate, latency_ms in speeds:  # Little's law: each of the 3 writers has one commit in flight
+        assert 0.5 < float(rate.replace(",", "")) * float(latency_ms) / 1000 <= 3.3
+    assert "rough" in finding
+    assert "significant" not in finding
     assert "SELECT pg_promote();" in evidence
     assert "password" not in evidence

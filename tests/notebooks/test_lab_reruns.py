@@ -47,9 +47,10 @@ LAB_1 = [
     ),
 ]
 
-MODE, MODE_CHECK, KILL, POSITIONS = "standby_names =", "REPLICATION =", "writes = write_and_kill", "POSITION ="
-AUDIT, FINDING, HISTOGRAM = "labkit.audit(writes", "show_losses", "ax.hist"
-TABLE, CONTROL, CLUSTER = "positions.drop", "plan_control", "show_conditions"
+MODE, CONTROL_MODE, KILL = "display(set_mode", "The control had", "writes = write_and_kill"
+POSITIONS = "positions = read_positions(replicas)"
+AUDIT, FINDING, HISTOGRAM = "labkit.audit(writes", "show_losses", "display(plot_kills"
+TABLE, CONTROL, CLUSTER = "by_kill =", "plan_control", "show_conditions"
 AFTER_POSITIONS = [TABLE, "pg_promote", "AS node", "first_write =", "primary_conninfo", "first_write.result"]
 LAB_2 = [
     ("all cells", lambda lab: lab.run_range(), []),
@@ -57,10 +58,10 @@ LAB_2 = [
     ("the lab's suggestion", lambda lab: lab.add("cluster.rejoin(old)\nassert old in cluster.replicas()"), []),
     ("another lag", lambda lab: lab.set(lag_s=0.7), [PARAMETERS, CLUSTER, KILL]),
     ("the lag set back", lambda lab: lab.set(lag_s=0.5), []),
-    ("another mode", lambda lab: lab.set(mode="ANY 1"), [PARAMETERS, CONTROL, CLUSTER, MODE, MODE_CHECK, KILL]),
+    ("another mode", lambda lab: lab.set(mode="ANY 1"), [PARAMETERS, CONTROL, CLUSTER, MODE, KILL, HISTOGRAM]),
 ]
 LAB_2_IN_OTHER_MODE = [
-    ("a new cluster", lambda lab: lab.run(START, CONTROL, CLUSTER), [CONTROL, CLUSTER, MODE, MODE_CHECK, KILL]),
+    ("a new cluster", lambda lab: lab.run(START, CONTROL, CLUSTER), [CONTROL, CLUSTER, MODE, KILL, HISTOGRAM]),
     (
         "a new kill",
         lambda lab: lab.run_range(MODE, stop=POSITIONS),
@@ -111,6 +112,8 @@ def test_reruns_of_lab_2_in_a_front_end_without_cell_ids(tmp_path):
         assert "out of date" in report.split("\n\n")[1]
         assert report.count("out of date") == 1
         assert "was 0 rows ahead" not in report
+        assert "| main (async) |" in report
+        assert not re.search(r"control \(|rough", report)
         assert "(`ANY 1`)," not in report
         lost = re.search(r"With asynchronous replication, ([\d,]+ of [\d,]+) ", report)[1]
 
@@ -135,9 +138,12 @@ def test_failed_control_of_lab_2_costs_only_its_result_and_its_rerun_is_noticed(
         with pytest.raises(CellExecutionError, match="waited 0 s for a replica"):
             lab.add('wait_until(lambda: False, "a replica", 0)')
 
+        assert "control (" not in report
+        assert "main (ANY 1)" in report
+        showing_control = [CONTROL_MODE, HISTOGRAM, TABLE, WARNINGS]
         reruns = [
-            ("the repaired control", lambda lab: lab.edit("freshest.kill()", promotion), [WARNINGS]),
-            ("the named cell", lambda lab: lab.run(WARNINGS), []),
+            ("the repaired control", lambda lab: lab.edit("freshest.kill()", promotion), showing_control),
+            ("the named cells", lambda lab: lab.run(*showing_control), []),
             ("another lag", lambda lab: lab.set(lag_s=0.7), [PARAMETERS, CONTROL, CLUSTER, KILL]),
         ]
         check_reruns(lab, FINDING, reruns)
