@@ -95,6 +95,15 @@ def backend(cluster):
     cluster.primary().sql('DROP SCHEMA "App" CASCADE')
 
 
+def test_writes_of_two_backends_run_in_rounds_and_are_audited_together(cluster, backend, monkeypatch):
+    monkeypatch.setattr("labkit.kit.measuring.interleaved_time_slices._FALLBACK_ROUNDS", 2)
+    arms = {"old": backend.register(key="data.id"), "new": backend.register(key="data.id")}
+    run = labkit.load_test(cluster, arms, vus=1, duration_s=0.5, warmup_s=0)
+    assert "writes" in run.record.interleaved[0].skipped
+    audit = labkit.audit(run, on=cluster.primary(), **SERIAL)
+    assert (audit.passed, list(audit.acknowledged_keys)) == (True, sorted(row[0] for row in backend.acknowledged))
+
+
 def disconnect(replicas):
     for replica in replicas:
         replica.configure({"primary_conninfo": ""})
