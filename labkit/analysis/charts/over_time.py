@@ -136,7 +136,7 @@ def _describe_turns(runs: Sequence[Run]) -> list[str]:
     """Return the notes that a reader needs if the charted load was measured in turns, or was followed by turns."""
     if in_turns := [run for run in runs if any(block.batch is not None for block in _list_load_blocks(run))]:
         has_readings = all(solo_readings.list_solo_readings(run, "connections") for run in in_turns)
-        return [_TURNS_NOTE if has_readings else f"{_TURNS_NOTE} {solo_readings.SHARED_NOTE}"]
+        return [_TURNS_NOTE if has_readings else f"{_TURNS_NOTE} {solo_readings.explain_shared_figures(in_turns[0])}"]
     return [SEPARATE_TURNS_NOTE] if any(map(interleaved_time_slices.has_separate_turns, runs)) else []
 
 

@@ -17,6 +17,12 @@ from labkit.results.store import Run
 SOLO_METRICS = ("memory_bytes", "connections")
 SOLO_NOTE = "Memory and connections were read once for each arm, under load, while only that arm was connected."
 SHARED_NOTE = "The arms alternated with all their connections open, so they shared both memory and connections."
+_BACKENDS_NOTE = "The backends took turns, so a node's memory and connections can include those of the idle backend."
+
+
+def explain_shared_figures(run: Run) -> str:
+    """Say why a run's arms have no memory and connections of their own. A backend may close its idle connections."""
+    return _BACKENDS_NOTE if run.record.arm_backends else SHARED_NOTE
 
 
 def list_solo_readings(run: Run, metric: str) -> dict[tuple[str, str, str], float]:

@@ -156,6 +156,7 @@ def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False
         *comparison.describe_differing_conditions(),
         *comparison.describe_unused_runs(),
         *_describe_baseline(comparison.groups),
+        *_describe_backends(comparison.runs),
         *_describe_pooling(comparison.groups),
         *table.attrs["notes"],
     ]
@@ -217,6 +218,14 @@ def _describe_baseline(groups: Sequence[LoadGroup]) -> list[str]:
     return [f"Changes are relative to {' or '.join(baselines)}."] if baselines else []
 
 
+def _describe_backends(runs: Sequence[Run]) -> list[str]:
+    """Name the backend of each arm, whose rows would otherwise look like a change of one container."""
+    names = {arm: each.name for run in runs for arm, each in run.record.arm_backends.items() if each.name}
+    if len(set(names.values())) < 2:
+        return []
+    return [f"Each column has its own backend: {join_with_and(f'{name} for “{arm}”' for arm, name in names.items())}."]
+
+
 def _describe_pooling(groups: Sequence[LoadGroup]) -> list[str]:
     loads = [load for group in groups for load in group.loads]
     if not (pooled := [load for load in loads if load.repetitions]):
@@ -242,7 +251,7 @@ def _describe_method(row: _Row) -> Iterator[str]:
     if column == "node_load":
         yield _LOAD_NOTE
     if row.is_shared:
-        yield solo_readings.SHARED_NOTE
+        yield solo_readings.explain_shared_figures(runs[0])
     elif any(load.find_solo_reading(row.node, column) is not None for load in row.loads):
         yield solo_readings.SOLO_NOTE
     if warning := metric_series.warn_about_metric(runs, _DEFINITIONS[column]):

@@ -82,6 +82,9 @@ def test_second_container_of_the_backend_is_measured_and_named_for_its_own_arm(
         assert cpu[other, names[arm]] < 1
         assert f"For {arm}, the limit was probably the CPU quota of {names[arm]}:" in run.answer.heading
     assert dict(labkit.frames.saturation(run)[["arm", "node"]].to_numpy()) == names
+    notes = " ".join(labkit.tables.side_by_side(run).attrs["notes"])
+    assert f"backend for “old” and {second} for “new”" in notes
+    assert "all their connections open" not in notes
 
 
 def _read_error_log(container: str) -> str:
