@@ -10,6 +10,7 @@ from typing import Any
 
 import pandas as pd
 
+from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames import node_time_series, request_stats, request_table, solo_readings
 from labkit.analysis.frames.measured_blocks import (
@@ -20,6 +21,7 @@ from labkit.analysis.frames.measured_blocks import (
 )
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.statistics import intervals, run_pairing
+from labkit.errors import RunNotFound
 from labkit.results.run_selection import RunReference, open_run
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
@@ -105,9 +107,17 @@ class ComparedLoad:
 def open_titled_runs(runs: TitledRuns) -> list[tuple[str, Run]]:
     """Open one run, a list or a dict of runs. A run's title is its key in the dict, or else its label."""
     if isinstance(runs, Mapping):
-        return [(str(title), open_run(run)) for title, run in runs.items()]
+        return [(str(title), _open_single_run(run)) for title, run in runs.items()]
     references: Any = runs if isinstance(runs, list | tuple) else [runs]
-    return [(run.label, run) for run in map(open_run, references)]
+    return [(run.label, run) for run in map(_open_single_run, references)]
+
+
+def _open_single_run(reference: Any) -> Run:
+    if isinstance(reference, list | tuple):
+        example = '{"before": before[0], "after": after[0]}'
+        remedy = make_text_remedy(f"pass one run for each title, as in {example}; `tables.side_by_side` takes lists")
+        raise RunNotFound("runs: a column of the plot shows one run, but got a list of runs", remedy=remedy)
+    return open_run(reference)
 
 
 def list_loads(run: Run) -> list[ComparedLoad]:

@@ -8,7 +8,7 @@ import labkit
 from labkit import frames
 from labkit.analysis.charts.over_time import build_overview_chart
 from labkit.analysis.plots import by_users, side_by_side
-from labkit.errors import BadInput
+from labkit.errors import BadInput, RunNotFound
 from labkit.kit.arguments import is_script_text
 from labkit.results.schema.events import UserOperation
 
@@ -102,6 +102,12 @@ def test_by_users_draws_the_rows_of_the_table_and_circles_errors(make_run):
     for wrong in ({"runs": {}}, {"runs": []}, {"runs": "422c93"}, {"runs": runs, "request": "search"}):
         with pytest.raises(BadInput):
             by_users(**wrong)
+
+
+def test_lists_of_runs_are_refused_with_what_to_pass(recorded_run):
+    for runs in ({"a": [recorded_run]}, [(recorded_run,)]):
+        with pytest.raises(RunNotFound, match="one run for each title"):
+            side_by_side(runs)
 
 
 def test_all_wrong_arguments_are_reported(recorded_run):
