@@ -182,7 +182,7 @@ def _write_index(source: Path, pages: list[str]) -> None:
         "Labs": sorted(name for name in course if Path(name).parent.name == paths.LABS),
         "Lessons": sorted(name for name in course if Path(name).parent.name != paths.LABS),
         "Runs": ["runs"],
-        "Manual": docs,
+        "Manual": doc_pages.sort_manual_pages(docs),
         "Public names": list(reference),
         "Project": [name for name in pages if name not in (*course, *docs)],
     }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import html
 import re
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from labkit._internal import paths
@@ -15,6 +15,7 @@ _LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
 _INLINE_CODE = re.compile(r"(?<!`)`([^`\n]+)`(?!`)")
 _HTML_ANCHOR = re.compile(r'^<a id="([\w-]+)"[^>]*></a>$', re.MULTILINE)
 _README = "README.md"
+_MANUAL_INDEX = "docs/README.md"
 
 
 def copy_pages(source: Path) -> list[str]:
@@ -49,6 +50,13 @@ def copy_pages(source: Path) -> list[str]:
         else:
             shutil.copyfile(original, copy)
     return pages[1:]
+
+
+def sort_manual_pages(pages: Sequence[str]) -> list[str]:
+    """Sort pages as the manual's index lists them, with the index first, and the pages that it does not list last."""
+    index = paths.project_folder() / _MANUAL_INDEX
+    listed = [_MANUAL_INDEX, *(_resolve_link(index, link) for link in _LINK.findall(index.read_text(encoding="utf-8")))]
+    return [page for page in dict.fromkeys([*listed, *pages]) if page in pages]
 
 
 def link_run_ids_to_reports(source: Path, reports: Mapping[str, str]) -> None:

@@ -81,9 +81,10 @@ def test_every_python_example_has_a_python_fence(page: Path) -> None:
     assert [code for language, code in others if not language and looks_like_python(code)] == []
 
 
-def test_readme_links_to_every_docs_page() -> None:
-    linked = {link.partition("#")[0] for link in manual_pages.read_links(ROOT / "README.md")}
-    assert [page.name for page in manual_pages.DOCS if f"docs/{page.name}" not in linked] == []
+def test_index_links_to_every_docs_page() -> None:
+    assert "docs/README.md" in manual_pages.read_links(ROOT / "README.md")
+    linked = {link.partition("#")[0] for link in manual_pages.read_links(ROOT / "docs/README.md")}
+    assert [page.name for page in manual_pages.DOCS if page.name not in linked] == ["README.md"]
 
 
 def test_commands_page_lists_every_cli_command() -> None:
