@@ -102,6 +102,9 @@ def test_reruns_of_lab_1(tmp_path):
         for chart in ("resource_metrics)", "resource_metrics)", '"search-users"], request_metrics)'):  # saves time
             lab.notebook.cells.remove(lab.find(chart))
         check_reruns(lab, COMPARISON, LAB_1)
+        export(lab, tmp_path)
+        lab.add(OWN_LOAD)
+        assert "newer run" not in run_hand_in(tmp_path / "lab.ipynb").stderr
 
 
 def test_reruns_of_lab_2_in_a_front_end_without_cell_ids(tmp_path):
@@ -118,7 +121,9 @@ def test_reruns_of_lab_2_in_a_front_end_without_cell_ids(tmp_path):
         lost = re.search(r"With asynchronous replication, ([\d,]+ of [\d,]+) ", report)[1]
 
         check_reruns(lab, FINDING, LAB_2_IN_OTHER_MODE)
+        assert "newer run" in run_hand_in(tmp_path / "lab.ipynb").stderr
         report, messages = export(lab, tmp_path)
+        assert "newer run" not in messages
         assert "out of date" not in report + messages
         assert "With synchronous replication (`ANY 1`), 0 of" in report
         assert f"asynchronous replication lost {lost} " in report

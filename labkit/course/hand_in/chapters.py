@@ -1,4 +1,4 @@
-"""Conversion of each notebook to a chapter, and the list of findings that begins a document of several chapters."""
+"""Conversion of each notebook to a chapter, and the title and findings that begin a document of several chapters."""
 
 from __future__ import annotations
 
@@ -8,18 +8,24 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from labkit._internal.markdown_text import escape_markdown
+from labkit._internal.number_formatting import join_with_and
 from labkit.course.hand_in.html_page import CHAPTER_ANCHOR_PREFIX, find_title, parse_markdown
 from labkit.course.hand_in.masking import SecretMasker
+from labkit.course.hand_in.outdated import read_records
 from labkit.course.hand_in.outputs import convert_html
 from labkit.course.hand_in.preprocessor import HandInPreprocessor
 
 
 @dataclass(frozen=True)
 class Chapter:
-    """One notebook's part of a hand-in. `name` is the masked file name, and `defects` are such as "out of date"."""
+    """One notebook's part of a hand-in. `name` is the masked file name, and `defects` are such as "out of date".
+
+    `labs` has the numbers of the labs that ran in the notebook.
+    """
 
     file: Path
     name: str
@@ -28,6 +34,13 @@ class Chapter:
     pictures: dict[str, bytes]
     defects: list[str]
     messages: list[str]
+    labs: frozenset[int] = frozenset()
+
+
+def create_masker(notebooks: Mapping[Path, Any], *, enabled: bool = True) -> SecretMasker:
+    """Return a masker that knows the secrets of all notebooks."""
+    all_cells = [cell for notebook in notebooks.values() for cell in notebook.cells]
+    return SecretMasker(SimpleNamespace(cells=all_cells), enabled=enabled)
 
 
 def convert_notebooks(
@@ -37,11 +50,12 @@ def convert_notebooks(
     for file, notebook in notebooks.items():
         name = masker.mask_text(_name_notebook(file, list(notebooks)))
         preprocessor = HandInPreprocessor(masker, file.parent, output, with_code=with_code)
+        labs = frozenset(record.lab for record in read_records(notebook.cells).values())
         markdown = preprocessor.convert(notebook.cells)
         prefix = f"{name}: " if len(notebooks) > 1 else ""
         messages = [prefix + message for message in preprocessor.list_messages()]
         pictures, defects = preprocessor.pictures.files, [*preprocessor.defects]
-        chapters.append(Chapter(file, name, markdown, preprocessor.finding, pictures, defects, messages))
+        chapters.append(Chapter(file, name, markdown, preprocessor.finding, pictures, defects, messages, labs))
     return chapters
 
 
@@ -52,7 +66,7 @@ def _name_notebook(file: Path, files: Sequence[Path]) -> str:
 
 
 def join_chapters(chapters: Sequence[Chapter]) -> str:
-    """Return the document's Markdown. Several chapters follow a list of their links and findings."""
+    """Return the document's Markdown. Several chapters follow a title, and a list of their links and findings."""
     if len(chapters) == 1:
         return chapters[0].markdown
     titles = [find_title(chapter.markdown) for chapter in chapters]
@@ -69,7 +83,18 @@ def join_chapters(chapters: Sequence[Chapter]) -> str:
         defects = f" (**{' and '.join(chapter.defects)}**)" if chapter.defects else ""
         lines = [f"[{escape_markdown(label)}](#{anchor}){defects}", _extract_first_sentence(chapter.finding)]
         links.append(f"- {'<br>'.join(filter(None, lines))}\n")
-    return "\n".join(["".join(links), *parts])
+    return "\n".join([*_build_title(chapters), "".join(links), *parts])
+
+
+def _build_title(chapters: Sequence[Chapter]) -> list[str]:
+    """Return the title of a document of several chapters, and for labs 1 and 2 the step that they leave out."""
+    labs = sorted({lab for chapter in chapters for lab in chapter.labs})
+    title = "Report"
+    if all(chapter.labs for chapter in chapters):
+        title = f"PostgreSQL replication: {'lab' if len(labs) == 1 else 'labs'} {join_with_and(map(str, labs))}"
+    if {1, 2} <= {*labs}:
+        return [f"# {title}\n", "Labs 1 and 2 do not cover the homework's optional step 6, an HA manager.\n"]
+    return [f"# {title}\n"]
 
 
 def _extract_first_sentence(finding: str) -> str:

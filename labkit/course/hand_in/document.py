@@ -7,14 +7,13 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from types import SimpleNamespace
 
 from labkit._internal.files import write_atomically
 from labkit.analysis.report import pdf
 from labkit.course.hand_in import stamp, validation
-from labkit.course.hand_in.chapters import Chapter, convert_notebooks, join_chapters
+from labkit.course.hand_in.chapters import Chapter, convert_notebooks, create_masker, join_chapters
 from labkit.course.hand_in.html_page import find_title, render_page
-from labkit.course.hand_in.masking import SecretMasker
+from labkit.course.hand_in.newer_runs import describe_newer_runs
 from labkit.course.hand_in.pictures import compute_checksum
 from labkit.errors import BadInput
 
@@ -35,8 +34,7 @@ def write_hand_in(
     files = [notebook_file] if isinstance(notebook_file, Path) else notebook_file
     notebooks = validation.read_checked_notebooks(files, output, allow_errors)
     assert output is not None
-    all_cells = [cell for notebook in notebooks.values() for cell in notebook.cells]
-    masker = SecretMasker(SimpleNamespace(cells=all_cells), enabled=mask)
+    masker, newer_runs = create_masker(notebooks, enabled=mask), describe_newer_runs(notebooks)
     chapters = convert_notebooks(notebooks, masker, output, with_code=with_code)
     content, pictures = _render_document(chapters, output)
 
@@ -49,6 +47,7 @@ def write_hand_in(
     messages = [message for chapter in chapters for message in chapter.messages]
     if replaced := masker.mask_text(", ".join(_name_replaced_notebooks(existing, names, chapters))):
         messages.append(f"replaced the hand-in of {replaced}; for one document, name all its notebooks in one command")
+    messages += [f"{chapter.name}: {newer_runs[chapter.file]}" for chapter in chapters if chapter.file in newer_runs]
     for message in messages:
         warn(_escape_unprintable(message))
     return list(pictures)

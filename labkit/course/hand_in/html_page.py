@@ -66,7 +66,7 @@ def render_page(markdown: str, pictures: Mapping[str, bytes], default_title: str
     title, style = body.h1.get_text() if body.h1 else default_title, _STYLE
     if sections := _wrap_chapters(body):
         _rename_repeated_anchors(sections)
-        title = " · ".join(dict.fromkeys(section.h1.get_text() for section in sections if section.h1))
+        del body.h1["id"]  # A notebook's link to a heading of the same name must not lead to the document's title.
         style += _CHAPTER_STYLE
     return f"<!DOCTYPE html>\n{_META}\n<title>{html.escape(title)}</title>\n<style>{style}</style>\n{body}"
 

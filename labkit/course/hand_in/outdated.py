@@ -17,7 +17,7 @@ from labkit.course.provenance.records import CellRecord
 
 def describe_outdated_cells(cells: list[Any]) -> str:
     """Say how a notebook's cells disagree, and which to rerun, by their numbers from 1; "" if they agree."""
-    records = {number: record for number, cell in enumerate(cells, 1) if (record := _read_record(cell))}
+    records = read_records(cells)
     problems = []
     for lab in range(1, len(outline.LABS) + 1):  # a student may have joined several labs in one notebook
         if of_lab := {number: record for number, record in records.items() if record.lab == lab}:
@@ -25,6 +25,11 @@ def describe_outdated_cells(cells: list[Any]) -> str:
     if not any(problems):
         return ""
     return " ".join([*filter(None, problems), "Cells are counted from the top, with the Markdown cells."])
+
+
+def read_records(cells: list[Any]) -> dict[int, CellRecord]:
+    """Return the record of each cell that has one, by the cell's number from 1."""
+    return {number: record for number, cell in enumerate(cells, 1) if (record := _read_record(cell))}
 
 
 def _read_record(cell: Any) -> CellRecord | None:

@@ -11,6 +11,7 @@ import nbformat
 
 from labkit.analysis.report import pdf
 from labkit.course.hand_in.execution import find_incomplete_cells
+from labkit.course.hand_in.newer_runs import SAVE_FIRST
 from labkit.course.hand_in.stamp import is_pdf, read_existing_output
 from labkit.errors import BadInput, LabkitError
 
@@ -79,4 +80,5 @@ def _read_executed_notebook(file: Path, allow_errors: bool) -> Any:
     advice = "run all cells and save the notebook, or pass papermill's output notebook"
     if incomplete.failed:
         advice = f"fix the error, then {advice}. If the error is expected, tag the cell `raises-exception`"
+        advice += f". {SAVE_FIRST}"
     raise BadInput(f"{file}: cell {number} {problem}; {advice}. To export the rest anyway, pass --allow-errors")

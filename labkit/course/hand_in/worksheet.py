@@ -9,6 +9,8 @@ from typing import Any
 from labkit.course.hand_in.jupyter_markdown import PARSER
 
 OMITTED_TAGS = {"instructions", "papermill-error-cell-tag"}
+# The labs' placeholders, today's and that of 0.11.0. A cell that was pasted from another copy may have either.
+_LAB_PLACEHOLDERS = ("*Click here, press Enter, and write your answer.*", "*Double-click here, and write your answer.*")
 _HEADING_TOKENS = {"heading_open", "inline", "heading_close", "hr"}
 # The labs of 0.7.0 follow a question with these instructions: "Hint: why?\n\n## Clean up\n\nThis deletes …"
 _HINT_CELL = re.compile(r"(?s)(?P<above>.*?)Hint: [^?\n]*\?(?P<below>.*?)\n## (?:Clean up|What to try next)\n")
@@ -45,7 +47,8 @@ def _remove_hint(source: str, hint: str) -> str:
 def extract_answers(cells: list[Any]) -> None:
     """Reduce each cell that holds an answer to the student's own text, in place."""
     for cell in cells:
-        if placeholder := cell.metadata.get("labkit", {}).get("placeholder"):
+        recorded = cell.metadata.get("labkit", {}).get("placeholder")
+        for placeholder in (recorded, *_LAB_PLACEHOLDERS) if recorded else ():
             # The student may have typed between the placeholder's asterisks.
             pattern = rf"{re.escape(placeholder)}| *{re.escape(placeholder.strip('*'))}\s*"
             cell.source = re.sub(pattern, "", cell.source)

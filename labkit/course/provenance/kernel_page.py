@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from labkit._internal.notice_records import PROVENANCE_MIME
@@ -11,11 +11,11 @@ from labkit._internal.progress import get_kernel_shell, print_notice
 from labkit.course.provenance import opened_runs
 from labkit.course.provenance.lab_cells import LabCells
 from labkit.course.provenance.page_check import PageCell, describe_outdated_page
-from labkit.course.provenance.records import CellRecord
 from labkit.course.provenance.tracing import Execution, Tracer
 from labkit.course.provenance.variables import parse_statements
 from labkit.errors import LabkitError
 from labkit.kit.measuring import notebook_runs
+from labkit.results.store import Run
 
 _PAGES: list[_KernelPage] = []
 """The page of the lab that this kernel started last; empty outside a Jupyter kernel."""
@@ -70,7 +70,10 @@ class _KernelPage:
 
         if isinstance(self._shell.display_pub, CapturingDisplayPublisher):  # `%%capture` runs a cell within the cell
             return
-        record = self._update_current_cell()
+        cell = self._update_current_cell()
+        record = cell.record
+        if cell.is_lab_cell:
+            self._mark_measured_runs()
         self.shows_conditions, self._earlier_runs = False, len(notebook_runs.list_finished_runs())
         opened_runs.OPENED_IN_CELL.clear()
         if record.runs or record.conditions:
@@ -78,10 +81,19 @@ class _KernelPage:
             data = {PROVENANCE_MIME: record.model_dump(mode="json", exclude_defaults=True), "text/plain": ""}
             self._shell.display_pub.publish(data)
 
+    def _mark_measured_runs(self) -> None:
+        """Store the lab's number in the current cell's runs, so that a hand-in can tell that the lab has run again."""
+        with contextlib.suppress(LabkitError, OSError):  # a failure costs only that warning
+            for run in self._open_measured_runs():
+                run.update(measured_by_lab=self.tracer.lab)
+
+    def _open_measured_runs(self) -> Iterator[Run]:
+        return notebook_runs.open_runs(notebook_runs.list_finished_runs()[self._earlier_runs :])
+
     def _get_request(self, part: str) -> Any:
         return self._shell.kernel.get_parent().get(part, {})
 
-    def _update_current_cell(self) -> CellRecord:
+    def _update_current_cell(self) -> PageCell:
         code, metadata = self._get_request("content").get("code", ""), self._get_request("metadata")
         for deleted in metadata.get("deletedCells", ()):
             self._cells.pop(deleted, None)
@@ -93,7 +105,7 @@ class _KernelPage:
             record = self.tracer.trace(self._build_execution(python, is_lab_cell=is_lab_cell))
         # A student's cell may be below the finding, and so be out of date for a moment during Run All.
         self._cells[key] = PageCell(self._name_cell(), record, is_lab_cell, is_checked=is_lab_cell)
-        return record
+        return self._cells[key]
 
     def _identify_cell(self, cell_id: str, code: str) -> tuple[str, bool]:
         """Return a key that the cell keeps when it is rerun, and whether the cell is certainly one of the lab's."""
@@ -110,7 +122,7 @@ class _KernelPage:
     def _build_execution(self, python: str, *, is_lab_cell: bool) -> Execution:
         execution = Execution(parse_statements(python), is_lab_cell, shows_conditions=self.shows_conditions)
         with contextlib.suppress(LabkitError):  # the cell that reads a damaged run reports it
-            execution.measured += notebook_runs.open_runs(notebook_runs.list_finished_runs()[self._earlier_runs :])
+            execution.measured += self._open_measured_runs()
             execution.opened += notebook_runs.open_runs(opened_runs.OPENED_IN_CELL)
         return execution
 

@@ -294,6 +294,7 @@ class RunRecord(StoredModel, Generic[B]):
     parameters: dict[str, Scalar]  # all parameters, including defaults
     label: str = ""  # the user's name for the run; repeats of one measurement share it
     note: str = ""  # the user's free-text note
+    measured_by_lab: int | None = None  # the lab whose own cell measured the run; None for a cell that a student added
     blocks: list[B] = []
     # The planned number of blocks for each measured condition (`Block.comparison_group_key`). None if the number
     # depends on the run's results, or if no plan was recorded.
@@ -361,6 +362,7 @@ class UpdatableRunFields(TypedDict, total=False):
 
     label: str
     note: str
+    measured_by_lab: int
     blocks: Sequence[Block]
     planned: Mapping[str, int]
     scripts: Mapping[str, str]

@@ -301,6 +301,16 @@ def test_placeholder_is_no_answer_and_never_appears(export, answer, next_cell, e
     assert render_hand_in(export(*cells, new_markdown_cell(next_cell))).text.split() == expected.split()
 
 
+PLACEHOLDERS = ["*Double-click here, and write your answer.*", "*Click here, press Enter, and write your answer.*"]
+
+
+@pytest.mark.parametrize("shown", PLACEHOLDERS)
+@pytest.mark.parametrize("recorded", PLACEHOLDERS)
+def test_placeholder_of_any_release_is_no_answer(export, shown, recorded):
+    cells = tagged("question", "Why?", question="Why?"), tagged("answer", shown, placeholder=recorded)
+    assert render_hand_in(export(*cells)).text.split() == []
+
+
 @pytest.mark.parametrize(("answer", "expected"), [("", []), ("\nCPU", ["Why?", "CPU"]), (" CPU?", ["Why?", "CPU?"])])
 def test_keeps_answer_below_the_hint_of_a_saved_lab(export, answer, expected):
     hint = tagged("instructions", f"Hint: which resource?{answer}\n\n## Clean up\n\nThis deletes the cluster.")

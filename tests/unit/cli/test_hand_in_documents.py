@@ -66,6 +66,7 @@ def test_links_tell_notebooks_apart_and_lead_to_their_findings(output):
         save(name, title, "- Steps", new_markdown_cell(f"Finding {number}", metadata={"tags": ["summary"]}))
     assert not export(*titles, "-o", output)
     page = render_hand_in(output)
+    assert (page.h1.text, page.h1.find_next_sibling().name) == ("Report", "ul")
     links = page.ul("a")
     assert [link.text for link in links] == ["Один [*1*] <b>", "Two (a/2.ipynb)", "Two (b/2.ipynb)", "_c_.ipynb"]
     headings = [follow(page, link).find_next("h1") for link in links]
@@ -121,7 +122,7 @@ def test_an_outdated_or_incomplete_notebook_is_marked_and_exported(monkeypatch):
     assert f"b.ipynb: out of date: {note}" in export(*names, "-o", "all.md", "--allow-errors")
     page = render_hand_in(Path("all.md"))
     assert [item.text for item in page("li")] == ["A", "B (out of date)", "C (incomplete)"]
-    assert page("h1")[1].find_next_sibling().text == f"This report is out of date. {note}"
+    assert page("h1")[2].find_next_sibling().text == f"This report is out of date. {note}"
 
 
 def test_all_problems_are_named_at_once():
