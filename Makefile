@@ -56,6 +56,12 @@ COMMON_LAB_PARAMS = $(if $(DURATION),-p duration_s $(DURATION)) $(if $(PROVIDER)
 LAB_PARAMS = $(if $(USERS),-p users $(USERS)) $(if $(VUS),-p vus $(VUS)) $(COMMON_LAB_PARAMS)
 LAB_PARAMS += $(if $(PROCESSES),-p processes $(PROCESSES))
 PAPERMILL  = $(VENV_PATH) $(BIN)/papermill
+# These two targets run papermill with labkit's progress and a kernel on Unix sockets, unless you set PAPERMILL.
+# Python finds its virtual environment only if BIN is not a link, so resolve it.
+HOMEWORK_STEP = $(VENV_PATH) "$$(CDPATH= cd $(BIN) && pwd -P)/python" -P -m labkit.cli._make_homework
+RUN_LAB = $(if $(filter file,$(origin PAPERMILL)),$(HOMEWORK_STEP) run,$(PAPERMILL))
+# The path that `labkit hand-in` prints comes last, below the findings.
+HAND_IN = $(BIN)/labkit hand-in $(1) -o "$(abspath $(2))" >/dev/null && $(HOMEWORK_STEP) findings $(1) -o "$(abspath $(2))"
 
 # A virtual environment stores absolute paths, so in a moved or copied clone its commands fail or run the original's labkit.
 # relocate-venv rewrites these paths. If the environment's Python no longer works, as on another machine, it is rebuilt.
@@ -103,15 +109,15 @@ docker-report: install
 homework: install
 	@mkdir -p build
 	@rm -f build/homework.html
-	$(PAPERMILL) notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb $(LAB_PARAMS)
-	$(PAPERMILL) notebooks/labs/2_quorum_and_failover.ipynb build/lab2.ipynb $(COMMON_LAB_PARAMS)
-	$(BIN)/labkit hand-in build/lab1.ipynb build/lab2.ipynb -o "$(abspath build/homework.html)"
+	@$(RUN_LAB) notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb $(LAB_PARAMS)
+	@$(RUN_LAB) notebooks/labs/2_quorum_and_failover.ipynb build/lab2.ipynb $(COMMON_LAB_PARAMS)
+	@$(call HAND_IN,build/lab1.ipynb build/lab2.ipynb,build/homework.html)
 
 notebook-report: install
 	@mkdir -p build
 	@rm -f build/lab1.html
-	$(PAPERMILL) notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb $(LAB_PARAMS)
-	$(BIN)/labkit hand-in build/lab1.ipynb -o "$(abspath build/lab1.html)"
+	@$(RUN_LAB) notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb $(LAB_PARAMS)
+	@$(call HAND_IN,build/lab1.ipynb,build/lab1.html)
 
 lab: install
 	$(VENV_PATH) $(BIN)/labkit lab

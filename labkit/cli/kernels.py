@@ -2,29 +2,23 @@
 
 from __future__ import annotations
 
-import os
 import sys
-import tempfile
 from typing import Any
 
 from jupyter_server.services.kernels.kernelmanager import ServerKernelManager
 
-# The maximum length of the temporary folder's path. A socket's whole path is limited to 103 bytes (107 on Linux).
-_MAX_FOLDER_BYTES = 60
+from labkit.cli.kernel_sockets import create_socket_folder
 
 
 class PrivateKernel(ServerKernelManager):  # type: ignore[misc]
     """A kernel that listens on Unix sockets in a temporary folder of mode 0700.
 
-    The folder is removed with this object, or when Jupyter ends. Jupyter's default folder, below the home folder, is
-    not used because its path can be too long for a Unix socket.
+    The folder is removed with this object, or when Jupyter ends.
     """
 
     def __init__(self, **traits: Any) -> None:
         super().__init__(**traits)
-        default = tempfile.gettempdir()
-        parent = default if len(os.fsencode(default)) <= _MAX_FOLDER_BYTES else "/tmp"
-        self._sockets = tempfile.TemporaryDirectory(prefix="labkit-kernel-", dir=parent)
+        self._sockets = create_socket_folder()
         self.transport, self.ip = "ipc", f"{self._sockets.name}/ipc"
 
     def format_kernel_cmd(self, extra_arguments: list[str] | None = None) -> list[str]:

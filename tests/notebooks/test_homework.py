@@ -2,15 +2,21 @@
 
 import os
 import re
+import signal
 import subprocess
+from contextlib import nullcontext
+from pathlib import Path
 
 import nbformat
+import psutil
 import pytest
 from fixtures.command_line import HANG_DEADLINE_S
 from fixtures.hand_ins import render_hand_in, run_hand_in
-from fixtures.homework import BIN, PROJECT, run_make, shares_homework, shares_variants
+from fixtures.homework import BIN, PROJECT, build_make_command, run_make, shares_homework, shares_variants
 from fixtures.optional_programs import needs
+from nbformat.v4 import new_code_cell, new_notebook
 
+from labkit.cli import _lab_engine
 from labkit.cli.jupyter_lab import populate_work_folder
 from labkit.course import outline
 
@@ -19,10 +25,13 @@ EXECUTED_LABS = ("lab1.ipynb", "lab2.ipynb")
 pytestmark = pytest.mark.timeout(HANG_DEADLINE_S + 300)
 
 
-def test_lab_2_gets_only_the_provider_and_the_duration(tmp_path):
-    variables = ["PROVIDER=docker", "DURATION=7", "USERS=900", "VUS=30", "PROCESSES=2"]
+@pytest.mark.parametrize("papermill", [[], ["PAPERMILL=my-papermill -k mine"]])
+def test_lab_2_gets_only_the_provider_and_the_duration(tmp_path, papermill):
+    variables = ["PROVIDER=docker", "DURATION=7", "USERS=900", "VUS=30", "PROCESSES=2", *papermill]
     lines = run_make(tmp_path, "--dry-run", "homework", *variables).splitlines()
-    first, second = (dict(re.findall(r"-p (\w+) (\w+)", line)) for line in lines if "/papermill " in line)
+    jobs = [line for line in lines if " notebooks/labs/" in line]
+    assert all(job.startswith("my-papermill -k mine notebooks/") == bool(papermill) for job in jobs)
+    first, second = (dict(re.findall(r"-p (\w+) (\w+)", job)) for job in jobs)
     assert second == {"provider": "docker", "duration_s": "7"}
     assert first == second | {"users": "900", "vus": "30", "processes": "2"}
 
@@ -34,6 +43,57 @@ def test_document_begins_with_both_findings(homework):
     sentences = [item.text.removeprefix(item.a.text) for item in page.ul("li")]
     assert len(sentences) == 2
     assert sentences == [section.strong.text for section in page("section")]
+    assert page.h1.text == page.title.text == "PostgreSQL replication: labs 1 and 2"
+    assert "step 6" in page.p.text
+
+
+@pytest.mark.quick
+@shares_homework
+def test_output_ends_with_both_findings_and_the_path(homework):
+    output = (homework / "output.txt").read_text()
+    first, second = (section.strong.parent.text for section in render_hand_in(homework / "homework.html")("section"))
+    parts = (re.escape(" ".join(part.split())) for part in (first, second, str(homework / "homework.html")))
+    assert re.search(f"Step 12.*{'.*'.join(parts)}$", " ".join(output.split())), output
+    assert not re.search(r"Executing|cell/s|papermill|TCP|newer run", output), output
+
+
+def write_lab_1(folder, code):
+    """Write a lab 1 without servers, and return the variables with which make runs it."""
+    (labs := folder / "notebooks/labs").mkdir(parents=True)
+    cells = [new_code_cell("vus = 1", metadata={"tags": ["parameters"]}), new_code_cell(code)]
+    kernel = {"name": "python3", "display_name": "Python 3", "language": "python"}
+    nbformat.write(new_notebook(cells=cells, metadata={"kernelspec": kernel}), labs / outline.LABS[0])
+    return ["notebook-report", f"BIN={BIN}", "VUS=7"]
+
+
+def test_failed_cell_is_shown_and_the_kernel_was_private(tmp_path, monkeypatch):
+    (long_folder := tmp_path / ("x" * 100)).mkdir()
+    monkeypatch.setenv("TMPDIR", str(long_folder))
+    code = """import ipykernel, os
+folder = os.path.dirname(ipykernel.get_connection_info(unpack=True)["ip"])
+raise ValueError(f"got {vus!r} in {folder} with mode {os.stat(folder).st_mode & 0o777:o}")"""
+    output = run_make(tmp_path, *write_lab_1(tmp_path, code), exit_code=2)
+    assert not Path(re.search(r"ValueError: got 7 in (/\S+) with mode 700", output)[1]).exists()
+    assert [file.name for file in (tmp_path / "build").iterdir()] == ["lab1.ipynb"]
+
+
+def test_ctrl_c_ends_the_kernel_without_a_traceback(tmp_path):
+    code = "import os, time\nos.write(2, b'%d\\n' % os.getpid())\ntime.sleep(60)"  # Under pytest, fd 2 is make's.
+    command = build_make_command(*write_lab_1(tmp_path, code))
+    with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True, process_group=0) as make:
+        kernel = int(next(line for line in make.stderr if line.strip().isdigit()))
+        os.killpg(make.pid, signal.SIGINT)
+        output = make.stderr.read()
+    assert make.returncode != 0
+    assert "interrupted by Ctrl-C" in output
+    assert "Traceback" not in output, output
+    assert not psutil.pid_exists(kernel)
+
+
+def test_kernel_uses_tcp_if_unix_sockets_do_not_work(tmp_path, monkeypatch):
+    monkeypatch.setattr(_lab_engine, "create_socket_folder", lambda: nullcontext(tmp_path / "missing"))
+    with _lab_engine.choose_transport() as settings:
+        assert settings == {}
 
 
 @pytest.mark.quick
@@ -75,12 +135,12 @@ def test_printed_command_exports_the_students_copies(homework, tmp_path):
         for cell in notebook.cells:
             if "answer" in cell.metadata.get("tags", []):
                 cell.source = "Мой ответ."
-        notebook.cells.append(nbformat.v4.new_code_cell(command))  # saved before it has run
+        notebook.cells.append(new_code_cell(command))  # saved before it has run
         nbformat.write(notebook, copy)
 
     folder, environment = copies[1].parent, os.environ | {"PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}"}
     subprocess.run(["sh", "-c", command[1:]], cwd=folder, env=environment, timeout=HANG_DEADLINE_S, check=True)
     page = render_hand_in(folder / "report/README.md")
-    assert (len(page("h1")), page.text.count("Мой ответ.")) == (2, 4)
+    assert (len(page("h1")), page.text.count("Мой ответ.")) == (3, 4)
     assert not re.search("Hint|hand-in|Hand in", page.text)
     assert all((folder / "report" / image["src"]).is_file() for image in page("img"))

@@ -1,0 +1,69 @@
+"""The steps of `make homework` and `make notebook-report`. Only the Makefile runs this module."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import textwrap
+from pathlib import Path
+
+import click
+
+from labkit._internal import interrupts
+from labkit.cli import nbformat_import_speedup
+
+_ENGINE = "labkit"
+_MAX_COLUMNS = 100
+
+
+@click.group()
+def steps() -> None:
+    nbformat_import_speedup.import_jsonschema_without_rfc3987()  # before the steps import papermill or nbformat
+
+
+@steps.command("run", context_settings={"ignore_unknown_options": True})
+@click.argument("lab")
+@click.argument("executed")
+@click.argument("options", nargs=-1, type=click.UNPROCESSED)
+def run_lab(lab: str, executed: str, options: tuple[str, ...]) -> None:
+    """Run papermill with these arguments, and print the lab's headings instead of papermill's progress."""
+    from papermill.cli import papermill
+    from papermill.engines import papermill_engines
+    from papermill.exceptions import PapermillExecutionError
+
+    from labkit.cli._lab_engine import LabEngine
+
+    papermill_engines.register(_ENGINE, LabEngine)
+    arguments = [lab, executed, "--engine", _ENGINE, "--no-progress-bar", "--log-level", "WARNING", *options]
+    try:
+        with interrupts.raise_on_sigterm(then_end=False), papermill.make_context("papermill", arguments) as context:
+            papermill.invoke(context)
+    except PapermillExecutionError as error:
+        click.echo("\n".join(["", *(error.traceback or [f"{error.ename}: {error.evalue}"])]), err=True)
+        click.echo(f"The lab failed in cell [{error.exec_count}] of {executed}.", err=True)
+        sys.exit(1)
+    except KeyboardInterrupt as error:
+        click.echo(f"\n{interrupts.describe_interrupt(error)}; {executed} has the results so far", err=True)
+        sys.exit(interrupts.interrupt_exit_code(error))
+
+
+@steps.command("findings")
+@click.argument("notebooks", nargs=-1, type=click.Path(path_type=Path))
+@click.option("-o", "--output", required=True, type=click.Path(path_type=Path))
+def print_findings(notebooks: tuple[Path, ...], output: Path) -> None:
+    """Print each notebook's title and the text of its finding, as in their hand-in, and then the hand-in's path."""
+    from labkit.course.hand_in import chapters, validation
+    from labkit.course.hand_in.html_page import find_title, parse_markdown
+
+    width = min(shutil.get_terminal_size().columns, _MAX_COLUMNS)
+    executed = validation.read_checked_notebooks(notebooks, output, allow_errors=False)
+    for chapter in chapters.convert_notebooks(executed, chapters.create_masker(executed), output, with_code=False):
+        click.secho(f"\n{find_title(chapter.markdown)}", bold=True)
+        for block in parse_markdown(chapter.finding)(["p", "li"]):
+            if text := block.get_text().strip():
+                click.echo(textwrap.fill(text, width, break_on_hyphens=False))
+    click.echo(f"\nhand-in   {output}")
+
+
+if __name__ == "__main__":
+    steps()
