@@ -1,4 +1,4 @@
-"""The finding of a lab that moves reads to the replicas: the main report's opening, and bars before and after."""
+"""The finding of a lab that moves reads to the replicas: its sentences, and bars before and after."""
 
 from __future__ import annotations
 
@@ -7,41 +7,74 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from labkit._internal.names import SEARCH_USERS
 from labkit._internal.number_formatting import (
     MIB,
     format_number,
+    format_percent,
     format_relative_change,
     join_with_and,
 )
 from labkit.analysis.charts import Bar, BarChart, Chart
 from labkit.analysis.charts.markup import TONES, SideBySideCharts, Tone
+from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames import compared_loads, disturbed_blocks, metric_series
 from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
+from labkit.analysis.frames.load_usage import DOCKER_PROXY, list_load_usages
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.saturation_rules import Saturation
+from labkit.analysis.frames.search_hit_ratio import get_hit_ratio
 from labkit.analysis.metric_definitions import NOTABLE_DISK_MIB_PER_S
 from labkit.analysis.report.side_by_side_table import format_usage
 from labkit.analysis.summaries import paired_changes
+from labkit.analysis.summaries.latency_changes import describe_latency_changes
 from labkit.analysis.summaries.load_comparison import estimate_change
 from labkit.analysis.summaries.read_load_summary import describe_load
+from labkit.course import read_latency
+from labkit.course.read_verdict import ReadMove, describe_verdict
 from labkit.experiments.read_scaling import opening
-from labkit.results.schema.answer import KeyFigure
 from labkit.results.store import Run
 
 _KERNEL_DISK_SOURCES = ("wchar", "cgroup")  # pg_stat_io also counts reads from the page cache
+_NOTABLE_PROXY_SHARE = 0.2  # of the machine's cores
 
 
 def describe_comparisons(runs: Mapping[str, Run]) -> list[str]:
     """Describe how the replicas differ from the primary alone in the valid runs, and name each workload's limit."""
-    pairs = [pair for run in runs.values() if not run.answer.problems and (pair := _find_primary_and_replicas(run))]
-    with_quota = [pair for pair in pairs if opening.get_main_comparison_cpu_limit(pair[0].run)]
-    shared = [pair for pair in pairs if pair not in with_quota]
-    sentences = _describe_shared_cores(shared) if shared else []
+    moves = _list_moves(runs)
+    with_quota = [move for move in moves if opening.get_main_comparison_cpu_limit(move.before.run)]
+    shared = [move for move in moves if move not in with_quota]
+    has_all_queries = not any(run.answer.problems for run in runs.values())
+    sentences = _describe_shared_cores(shared, with_quota, has_all_queries=has_all_queries) if shared else []
     if with_quota:
-        sentences += [
-            opening.describe_cpu_quota_result(row, is_named=True) for row in _compare_throughput(*with_quota[0])
-        ]
-    return sentences or ["No valid run compares the primary alone with the replicas."]
+        first = with_quota[0]
+        rows = paired_changes.build_arm_comparison_rows(
+            first.before.run, first.after.arm, first.before.arm, "requests_per_s"
+        )
+        sentences += [opening.describe_cpu_quota_result(row, is_named=True) for row in rows]
+    sentences.append(_describe_missed_searches(moves))
+    return list(filter(None, sentences)) or ["No valid run compares the primary alone with the replicas."]
+
+
+def explain_latency_changes(runs: Mapping[str, Run]) -> list[str]:
+    """Split each valid run's main change of latency into the wait and the time on the connection, without advice."""
+    pairs = filter(None, (_find_primary_and_replicas(run) for run in runs.values() if not run.answer.problems))
+    texts = [describe_latency_changes(after.run, after.arm, before.arm, with_advice=False) for before, after in pairs]
+    return [of_run[0] for of_run in texts if of_run]
+
+
+def _list_moves(runs: Mapping[str, Run]) -> list[ReadMove]:
+    """List each workload that a valid run measured on the primary alone, and on replicas only."""
+    moves = []
+    for run in runs.values():
+        if run.answer.problems or not (pair := _find_primary_and_replicas(run)):
+            continue
+        loads = {(load.workload, load.arm): load for load in compared_loads.list_loads(run)}
+        for workload in dict.fromkeys(block.workload for block in list_result_blocks(run)):
+            before, after = (loads.get((workload, load.arm)) for load in pair)
+            if before and after:
+                moves.append(ReadMove(before, after))
+    return moves
 
 
 def _find_primary_and_replicas(run: Run) -> tuple[ComparedLoad, ComparedLoad] | None:
@@ -53,38 +86,44 @@ def _find_primary_and_replicas(run: Run) -> tuple[ComparedLoad, ComparedLoad] | 
     return (before, after) if before and after else None
 
 
-def _describe_shared_cores(pairs: list[tuple[ComparedLoad, ComparedLoad]]) -> list[str]:
-    """Describe the primary's resources in the first pair of loads, and the throughput and limit of all pairs."""
-    before, after = pairs[0]
-    rows = [row for pair in pairs for row in _compare_throughput(*pair)]
+def _describe_shared_cores(moves: list[ReadMove], with_quota: list[ReadMove], *, has_all_queries: bool) -> list[str]:
+    """Give the verdict, and then its evidence: the primary's resources, the throughput and its limit, and latency."""
     limits: dict[str, Saturation] = {}
-    for baseline, candidate in pairs:
-        limits |= opening.find_limits(baseline.run, baseline.arm, candidate.arm)
-    cpu = opening.describe_primary_cpu(before.run, before.arm, after.arm)
-    details = _describe_load_and_memory(before, after) if cpu else ""
-    throughput = opening.describe_throughput(before.run, rows, limits)
-    return [opening.describe_generator_limit(limits), cpu, details, _describe_disk_reads(pairs), *throughput]
+    for move in moves:
+        limits |= opening.find_limits(move.before.run, move.before.arm, move.after.arm)
+    verdict = describe_verdict(moves, with_quota, has_all_queries=has_all_queries)
+    first = "; ".join(filter(None, [opening.describe_generator_limit(limits), verdict]))
+    rows = [move.compare("requests_per_s") for move in moves]
+    return [
+        f"{capitalize_first(first)}.",
+        _describe_primary_resources(moves[0]),
+        _describe_disk_reads(moves),
+        *opening.describe_throughput(moves[0].before.run, rows, limits),
+        _describe_port_forwarding(moves),
+        read_latency.describe_latency(moves),
+        read_latency.describe_connection_wait(moves),
+    ]
 
 
-def _compare_throughput(before: ComparedLoad, after: ComparedLoad) -> list[KeyFigure]:
-    return paired_changes.build_arm_comparison_rows(before.run, after.arm, before.arm, "requests_per_s")
-
-
-def _describe_load_and_memory(before: ComparedLoad, after: ComparedLoad) -> str:
-    """Describe the primary's load and memory, as far as each arm has figures of its own that are not estimates."""
-    primary, clauses = compared_loads.find_primary(before.run) or NO_NODE, []
+def _describe_primary_resources(move: ReadMove) -> str:
+    """Give the primary's CPU, and its load and memory as far as each arm has figures of its own, not estimates."""
+    cpu, run = move.read_primary("cpu_percent"), move.before.run
+    if not math.isfinite(sum(cpu)):
+        return ""
+    primary, clauses = compared_loads.find_primary(run) or NO_NODE, [f"CPU went {opening.format_cpu_span(*cpu)}"]
     for metric, name, unit, divisor in (("node_load", "load", "tasks", 1), ("memory_bytes", "memory", "MiB", MIB)):
-        first, second = (load.read_figure(primary, metric) / divisor for load in (before, after))
+        first, second = (figure / divisor for figure in move.read_primary(metric))
         # Without /proc, as on macOS, memory is estimated from resident set sizes, which exaggerate its change.
-        is_estimate = metric == "memory_bytes" and metric_series.has_estimated_memory(before.run)
-        if math.isfinite(first + second) and not is_estimate and not before.is_shared_with_other_arms(primary, metric):
-            clauses.append(f"its {name} went from {format_usage(first)} to {format_usage(second)} {unit}")
-    return f"That was with {before.workload}, where {join_with_and(clauses)}." if clauses else ""
+        is_estimate = metric == "memory_bytes" and metric_series.has_estimated_memory(run)
+        is_shared = move.before.is_shared_with_other_arms(primary, metric)
+        if math.isfinite(first + second) and not is_estimate and not is_shared:
+            clauses.append(f"its {name} from {format_usage(first)} to {format_usage(second)} {unit}")
+    return f"With {move.workload}, the primary's {join_with_and(clauses)}."
 
 
-def _describe_disk_reads(pairs: list[tuple[ComparedLoad, ComparedLoad]]) -> str:
+def _describe_disk_reads(moves: list[ReadMove]) -> str:
     """Give the primary's disk reads for each workload with notable ones, or state that its data was cached."""
-    rates = [(before.workload, _read_disk_mib_per_s(before), _read_disk_mib_per_s(after)) for before, after in pairs]
+    rates = [(move.workload, *_read_disk_mib_per_s(move)) for move in moves]
     measured = [(workload, first, second) for workload, first, second in rates if math.isfinite(first + second)]
     clauses = [
         f"from {format_usage(first)} to {format_usage(second)} MiB/s with {workload}"
@@ -99,11 +138,37 @@ def _describe_disk_reads(pairs: list[tuple[ComparedLoad, ComparedLoad]]) -> str:
     return f"On average, the primary read {rate} from disk: the data that it needed was cached."
 
 
-def _read_disk_mib_per_s(load: ComparedLoad) -> float:
-    """Return the primary's disk reads; NaN unless the kernel counted them."""
-    if load.run.record.disk_write_source not in _KERNEL_DISK_SOURCES:
-        return math.nan
-    return load.read_figure(compared_loads.find_primary(load.run) or NO_NODE, "read_bytes_per_s") / MIB
+def _read_disk_mib_per_s(move: ReadMove) -> tuple[float, float]:
+    """Return the primary's disk reads before and after the move; NaN unless the kernel counted them."""
+    if move.before.run.record.disk_write_source not in _KERNEL_DISK_SOURCES:
+        return math.nan, math.nan
+    before, after = move.read_primary("read_bytes_per_s")
+    return before / MIB, after / MIB
+
+
+def _describe_port_forwarding(moves: list[ReadMove]) -> str:
+    """Give the largest share of the machine that docker-proxy used in a load, if that is notable."""
+    compared = {(load.run.id, load.workload, load.arm) for move in moves for load in (move.before, move.after)}
+    shares = [
+        (usage.server_cores.get(DOCKER_PROXY, 0.0) / usage.cpu.cores, usage.workload)
+        for move in moves
+        for usage in list_load_usages(move.before.run)
+        if usage.cpu and (usage.run.id, usage.workload, usage.arm) in compared
+    ]
+    share, workload = max(shares, default=(0.0, ""))
+    if share < _NOTABLE_PROXY_SHARE:
+        return ""
+    return f"With {workload}, port forwarding by Docker's proxy took up to {format_percent(share)} of all cores."
+
+
+def _describe_missed_searches(moves: list[ReadMove]) -> str:
+    """Say how many of the built-in searches found nobody; empty if all found a user, or if the runs differ in that."""
+    runs = [move.before.run for move in moves if move.workload == SEARCH_USERS]
+    ratios = {get_hit_ratio(run) for run in runs if "hit_ratio" in run.parameters}
+    if len(ratios) != 1 or (hits := ratios.pop()) == 1:
+        return ""
+    searches = f"About {100 * (1 - hits):g} % of the" if hits else "All"
+    return f"{searches} measured searches were for names that do not exist, and found nobody."
 
 
 def chart_comparisons(runs: Mapping[str, Run]) -> Chart:

@@ -40,12 +40,15 @@ class _LatencyChange:
 
 
 @cache_per_run
-def describe_latency_changes(run: Run, arm: str, against: str) -> tuple[str, ...]:
-    """Describe each significant change of p99 or p50 of at least 10 %, beginning with the largest change of p99."""
+def describe_latency_changes(run: Run, arm: str, against: str, *, with_advice: bool = True) -> tuple[str, ...]:
+    """Describe each significant change of p99 or p50 of at least 10 %, beginning with the largest change of p99.
+
+    `with_advice` adds the policy that avoids uneven queues.
+    """
     changes = sorted(_find_changes(run, arm, against), key=lambda change: (-change.percent, -abs(change.relative)))
     texts, named_causes = [], set[str]()
     for change in changes:
-        split, *causes = _describe_change(run, change)
+        split, *causes = _describe_change(run, change, with_advice=with_advice)
         texts.append(" ".join([split, *(cause for cause in causes if cause not in named_causes)]))
         named_causes.update(causes)
     return tuple(texts)
@@ -63,7 +66,7 @@ def _find_changes(run: Run, arm: str, against: str) -> Iterator[_LatencyChange]:
             yield _LatencyChange(percent, row.before, row.value, before, after)
 
 
-def _describe_change(run: Run, change: _LatencyChange) -> list[str]:
+def _describe_change(run: Run, change: _LatencyChange, *, with_advice: bool) -> list[str]:
     """Return a sentence that splits the change, followed by the causes of the wait if the wait is the larger part."""
     facts, verb = change.after[0].facts, "rose" if change.relative > 0 else "fell"
     subject = f"The p{change.percent} of {facts.workload} on {format_arm_with_article(facts.arm)}"
@@ -85,7 +88,8 @@ def _describe_change(run: Run, change: _LatencyChange) -> list[str]:
         return [split]
     # Uneven queues raise their arm's p99, but can move its median either way.
     arms = [change.after, change.before] if change.relative > 0 else [change.before, change.after]
-    queues = (_describe_uneven_queues(run, blocks) for blocks in (arms if change.percent == 50 else arms[:1]))
+    suspects = arms if change.percent == 50 else arms[:1]
+    queues = (_describe_uneven_queues(run, blocks, with_advice=with_advice) for blocks in suspects)
     server_time = ""
     if mean_change / change.relative >= _SERVER_EXPLAINS:  # Behind a queue, a slow server shows as waiting.
         span = f"from {format_number(before_ms)} to {format_number(after_ms)} ms"
@@ -116,7 +120,7 @@ def _compute_mean_server_ms(blocks: Sequence[MeasuredBlock]) -> float:
     return total_ms / sum(block.timed_requests for block in blocks)
 
 
-def _describe_uneven_queues(run: Run, blocks: Sequence[MeasuredBlock]) -> str:
+def _describe_uneven_queues(run: Run, blocks: Sequence[MeasuredBlock], *, with_advice: bool) -> str:
     """Name an arm's uneven queues and the policy that avoids them; empty if its policy already considers queues."""
     facts = blocks[0].facts
     if (policy := facts.policy or ROUND_ROBIN) not in _POLICIES_THAT_IGNORE_QUEUES:
@@ -128,4 +132,5 @@ def _describe_uneven_queues(run: Run, blocks: Sequence[MeasuredBlock]) -> str:
     option = 'policy="least-in-flight"' if run.experiment == LOAD_TEST else "-p policy=least-in-flight"
     shortest, longest = format_duration(shortest_ms), format_duration(longest_ms)
     waits = f"mean waits of {shortest} in whichever was shortest, and {longest} in the longest"
-    return f"With {policy} routing, the nodes' queues were uneven ({waits}); try `{option}`."
+    advice = f"; try `{option}`" if with_advice else ""
+    return f"With {policy} routing, the nodes' queues were uneven ({waits}){advice}."

@@ -22,7 +22,8 @@ from labkit.results.schema import InterleavedResult
 from labkit.results.schema.answer import Answer, ChangeVerdict, FollowUp, KeyFigure
 from labkit.results.store import Run
 
-_MIN_BUSY_PERCENT = 5.0
+MIN_BUSY_PERCENT = 5.0
+"""A primary that uses less of a core has too little load to show that it moved."""
 
 
 def rewrite_summary(run: Run, summary: Answer, throughput: Sequence[KeyFigure]) -> Answer:
@@ -39,7 +40,9 @@ def rewrite_summary(run: Run, summary: Answer, throughput: Sequence[KeyFigure]) 
     results = [describe_primary_cpu(run), " ".join(describe_throughput(run, throughput, limits))]
     if all(row.verdict == "higher" for row in throughput):
         results.reverse()
-    says, *adds = filter(None, [describe_generator_limit(limits), *results])
+    if generator := describe_generator_limit(limits):
+        results.insert(0, f"{generator}.")
+    says, *adds = filter(None, results)
     if (quota_row := _build_cpu_quota_row(run)) is None:
         return summary.model_copy(update={"says": says, "adds": " ".join(adds)})
     rows = (*throughput, quota_row, *summary.rows[len(throughput) :])
@@ -74,27 +77,36 @@ def get_main_comparison_cpu_limit(run: Run) -> float | None:
     return next((result.node_cpus for result in run.record.interleaved if result.workload in workloads), None)
 
 
-def describe_primary_cpu(run: Run, baseline: str = PRIMARY_ONLY, candidate: str = REPLICAS) -> str:
+def describe_primary_cpu(run: Run) -> str:
     """Describe what moving the first workload to the replicas did to the primary's CPU; empty if that is unknown."""
     if (primary := compared_loads.find_primary(run)) is None:
         return ""
     workload = list_result_blocks(run)[0].workload
     loads = [load for load in compared_loads.list_loads(run) if load.workload == workload]
     cpu = {load.arm: load.read_figure(primary, "cpu_percent") for load in loads}
-    before, after = cpu.get(baseline, math.nan), cpu.get(candidate, math.nan)
+    before, after = cpu.get(PRIMARY_ONLY, math.nan), cpu.get(REPLICAS, math.nan)
     if math.isnan(before) or math.isnan(after):
         return ""
-    span = f"from {_format_percent(before)} to {_format_percent(after)} of a core"
-    if before >= _MIN_BUSY_PERCENT and after < before / 2:
+    span = format_cpu_span(before, after)
+    if has_load_moved(before, after):
         return f"Replicas took the reads off the primary: its CPU fell {span}."
     return f"With reads on the replicas, the primary's CPU went {span}."
+
+
+def has_load_moved(before_percent: float, after_percent: float) -> bool:
+    """Return whether the primary was busy, and then used less than half as much CPU."""
+    return before_percent >= MIN_BUSY_PERCENT and after_percent < before_percent / 2
+
+
+def format_cpu_span(before_percent: float, after_percent: float) -> str:
+    return f"from {_format_percent(before_percent)} to {_format_percent(after_percent)} of a core"
 
 
 def describe_throughput(run: Run, rows: Sequence[KeyFigure], limits: Mapping[str, Saturation]) -> list[str]:
     """Return one or two sentences on whether throughput rose, with each workload's change and limit."""
     if all(row.low is None for row in rows):
         return ["Whether the replicas raised throughput is unknown.", paired_changes.assess_gain(rows).detail]
-    verdicts, details = {row.verdict for row in rows}, _describe_changes_by_verdict(rows)
+    verdicts, details = {row.verdict for row in rows}, describe_changes_by_verdict(rows, is_named=len(rows) > 1)
     if "higher" in verdicts:
         result = "The replicas raised throughput" if len(verdicts) == 1 else "The replicas raised throughput in part"
         cause = "probably because each server has its own CPU quota" if _reached_quota(run, limits) else ""
@@ -122,12 +134,12 @@ def _describe_lack_of_gain(verdicts: set[ChangeVerdict]) -> str:
     return f"The replicas did not raise throughput{' significantly' if 'inconclusive' in verdicts else ''}"
 
 
-def _describe_changes_by_verdict(rows: Sequence[KeyFigure]) -> str:
+def describe_changes_by_verdict(rows: Sequence[KeyFigure], *, is_named: bool) -> str:
     """Return a predicate such as "rose for get-user (+40 %) and fell for search-users (−12 %)"."""
     parts = []
     for verdict in get_args(ChangeVerdict):
         if group := [row for row in rows if row.verdict == verdict]:
-            changes = " and ".join(_format_change(row, is_named=len(rows) > 1) for row in group)
+            changes = " and ".join(_format_change(row, is_named=is_named) for row in group)
             parts.append(f"{paired_changes.choose_verb_for_change(group[0])} {changes}")
     return " and ".join(parts)
 
@@ -141,12 +153,12 @@ def find_limits(run: Run, baseline: str = PRIMARY_ONLY, candidate: str = REPLICA
 
 
 def describe_generator_limit(limits: Mapping[str, Saturation]) -> str:
-    """Say which workloads labkit itself limited; empty if there are none. A finding begins with this sentence."""
+    """Say in a clause which workloads labkit itself limited; empty if there are none. A finding begins with this."""
     limited = {workload: limit for workload, limit in limits.items() if limit.kind == "generator"}
     if not limited:
         return ""
     verb = "limited" if all(limit.is_proven for limit in limited.values()) else "probably limited"
-    return f"The load generator, not PostgreSQL, {verb} {join_with_and(limited)}."
+    return f"The load generator, not PostgreSQL, {verb} {join_with_and(limited)}"
 
 
 def _name_shared_limit(limits: Mapping[str, Saturation]) -> str:

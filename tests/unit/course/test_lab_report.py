@@ -1,5 +1,7 @@
 """The finding and the warnings of an exported lab, for runs that are not all valid."""
 
+import re
+
 import pytest
 from bs4 import BeautifulSoup
 
@@ -19,12 +21,12 @@ def failed(make_run):
     return run
 
 
-def test_finding_has_the_main_reports_opening_and_omits_what_was_not_measured():
+def test_finding_has_the_main_reports_figures_and_omits_what_was_not_measured():
     run = labkit.open_run(IN_TURNS)
     sentences = read_finding.describe_comparisons({"get-user": run})
-    (disk,) = [sentence for sentence in sentences if "cached" in sentence]
-    sentences.remove(disk)
-    assert " ".join(filter(None, sentences)) == run.answer.heading
+    assert sentences[0].startswith("The load moved to the replicas")
+    assert re.search(r"from .* of a core\.", run.answer.says)[0] in sentences[1]  # without load and memory
+    assert run.answer.adds in " ".join(sentences)
     assert lab_report.build_warnings({"get-user": run}) == []
 
 

@@ -1,0 +1,150 @@
+"""The sentences of lab 1's finding, on synthetic runs whose true results are known."""
+
+import pytest
+from fixtures.run_records import a_host_cpu
+from fixtures.synthetic_runs import ARMS
+
+import labkit
+from labkit.course import lab_report, read_finding
+from labkit.course.read_verdict import ReadMove
+from labkit.results.schema import InterleavedResult
+
+pytestmark = pytest.mark.slow
+
+QUERIES = ("get-user", "search-users")
+SMALL = {"rounds": 4, "block_s": 0.5, "warmup_s": 0.1, "gap_s": 0.1, "rate": 400.0, "vus": 8}
+LAPTOP = a_host_cpu(cores=16, servers={"pg1": 3.9}, generator=0.9, lab=0.1, others=0.1, idle=11.0, stolen=0.0)
+
+
+@pytest.fixture(autouse=True)
+def primary_cpu(monkeypatch):
+    """Provide the primary's CPU before and after each query's move. A synthetic run's own is constant."""
+    percents, read = dict.fromkeys(QUERIES, (100.0, 0.3)), ReadMove.read_primary
+    monkeypatch.setattr(
+        ReadMove,
+        "read_primary",
+        lambda move, metric: percents[move.workload] if metric == "cpu_percent" else read(move, metric),
+    )
+    return percents
+
+
+@pytest.fixture
+def make_lab(make_run):
+    """Return a factory of lab 1's runs, in which the replicas multiply each query's throughput by a factor."""
+
+    def make(*factors, **recipe):
+        return {
+            query: make_run(workloads=(query,), rates={(query, ARMS[1]): 400 * factor}, **SMALL | recipe)
+            for query, factor in zip(QUERIES, factors, strict=False)
+        }
+
+    return make
+
+
+def change(run, **fields):
+    run.update(**fields)
+    return labkit.open_run(run.path)
+
+
+def find_sentence(runs, word):
+    return " ".join(sentence for sentence in read_finding.describe_comparisons(runs)[1:] if word in sentence)
+
+
+@pytest.mark.parametrize(
+    ("factors", "verdict"),
+    [
+        ((1.8, 1.5), "and reads got faster"),
+        ((0.6, 0.7), "but reads got slower"),
+        ((1, 1), "but reads did not get significantly faster"),
+        ((1.07, 1.07), "and reads got slightly faster"),
+        ((0.6, 1.5), "and search-users got faster, but get-user got slower"),
+        ((1.5, 1), "and get-user got faster, but search-users did not get significantly faster"),
+    ],
+)
+def test_first_sentence_says_whether_reads_got_faster_on_idle_cores(make_lab, factors, verdict):
+    sentences = read_finding.describe_comparisons(make_lab(*factors, host_cpu=LAPTOP))
+    assert sentences[0] == f"The load moved to the replicas, {verdict}."
+    assert "busy core" not in " ".join(sentences)
+
+
+def test_finding_claims_no_change_without_an_interval(make_lab):
+    first, *others = read_finding.describe_comparisons(make_lab(2, rounds=2))
+    assert "unclear whether reads got faster" in first
+    assert not any(word in " ".join(others) for word in ("rose", "fell", "significant"))
+
+
+def test_load_counts_as_moved_only_if_the_primarys_cpu_shows_it(make_lab, primary_cpu):
+    runs, unknown = make_lab(1.5, 1.5), (float("nan"), float("nan"))
+    for percents, expected in [
+        (((100, 90), (100, 60)), "kept at least half of its load, but"),
+        (((100, 1), (100, 60)), "kept at least half of its load with search-users"),
+        (((2, 0.3), (3, 0.3)), "little load"),
+        ((unknown, unknown), "unknown effect on the primary's CPU"),
+    ]:
+        primary_cpu.update(zip(QUERIES, percents, strict=True))
+        sentences = read_finding.describe_comparisons(runs)
+        assert expected in sentences[0]
+        assert "reads got faster" in sentences[0]
+        assert not any(word in " ".join(sentences) for word in ("moved", "nan"))
+
+
+def test_verdict_leaves_out_the_query_of_an_invalid_run(make_lab):
+    runs = make_lab(1.5, 1.5)
+    runs["search-users"].set_status("failed")
+    sentences = read_finding.describe_comparisons(runs)
+    assert sentences[0].endswith("and get-user got faster.")
+    assert "search" not in " ".join(sentences)
+    assert lab_report.build_finding(sentences, runs).data["text/plain"].startswith("The run “search-users” is not")
+
+
+def test_first_sentence_names_the_generator_first_and_still_answers(make_lab):
+    runs = make_lab(1, 1.5, host_cpu=LAPTOP)
+    blocks = [block.with_changes(generator_idle_fraction=0.0) for block in runs["get-user"].blocks]
+    runs["get-user"] = change(runs["get-user"], blocks=blocks)
+    limit, verdict = read_finding.describe_comparisons(runs)[0].split("; ")
+    assert limit == "The load generator, not PostgreSQL, probably limited get-user"
+    assert "load moved to the replicas, and search-users got faster" in verdict
+
+
+def test_gain_with_a_quota_is_the_exception_of_a_verdict_without_one(make_lab):
+    quota = [InterleavedResult(workload="get-user", node_cpus=0.25, separate=False)]
+    limited = {"quota": change(make_lab(2)["get-user"], interleaved=quota)}
+    assert "except with a CPU quota" in read_finding.describe_comparisons(make_lab(1) | limited)[0]
+    assert "quota" not in read_finding.describe_comparisons(make_lab(1.5) | limited)[0]
+
+
+def test_latency_is_given_for_each_query(make_lab):
+    median, p99 = find_sentence(make_lab(0.5, 1), "median").split("; ")
+    for text in (median, p99):
+        rise, _, rest = text.partition("rose for get-user (+")[2].partition(" %")
+        assert int(rise.split()[0]) == pytest.approx(100, abs=25)  # half the throughput, by Little's law
+        assert "did not change significantly for search-users" in rest
+
+
+def test_wait_is_named_for_the_loads_in_which_it_was_most_of_the_latency(make_lab):
+    waiting, direct = make_lab(1, 1, wait_share=0.905), make_lab(1, 1, wait_share=0.45)
+    assert "90 % of the mean latency was the wait" in find_sentence(waiting, "wait").replace("\xa0", " ")
+    assert not find_sentence(direct, "wait")
+    partly = find_sentence(direct | {"get-user": waiting["get-user"]}, "wait")
+    assert "get-user" in partly
+    assert "search-users" not in partly
+
+
+@pytest.mark.parametrize(
+    ("proxy_cores", "engine_cores", "share"), [(4.0, None, "25"), (3.0, None, None), (4.0, 16, None)]
+)
+def test_port_forwarding_is_named_from_a_fifth_of_the_machine(make_lab, proxy_cores, engine_cores, share):
+    cpu = LAPTOP.with_changes(servers={"pg1": 3.9, "docker-proxy": proxy_cores}, idle=11 - proxy_cores)
+    run = make_lab(1, host_cpu=cpu)["get-user"]
+    run = change(run, host=run.record.host.with_changes(engine_cores=engine_cores))
+    words = find_sentence({"get-user": run}, "port forwarding").split()
+    assert (words[words.index("%") - 1] if words else None) == share
+
+
+@pytest.mark.parametrize(("hit_ratio", "start"), [(0, "All "), (0.75, "About 25 %"), (1, "")])
+def test_finding_says_how_many_searches_found_nobody(make_run, hit_ratio, start):
+    run = make_run(workloads=("search-users",), **SMALL)
+    run.record.parameters["hit_ratio"] = hit_ratio
+    sentence = find_sentence({"search-users": run}, "nobody")
+    assert sentence.startswith(start)
+    assert bool(sentence) == bool(start)
