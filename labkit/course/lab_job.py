@@ -130,6 +130,10 @@ class LabJob:
         display_outputs(read_finding.chart_comparisons(runs).to_cell_outputs())
         display_outputs(build_cpu_shares_chart(runs).to_cell_outputs())
 
+    def explain_latency(self, runs: Mapping[str, Run]) -> list[str]:
+        """Return, for each run whose p50 or p99 the replicas changed clearly, how much of that change was waiting."""
+        return read_finding.explain_latency_changes(runs)
+
     def plan_control(self, mode: str) -> ControlExperiment:
         """Return lab 2's control for an experiment in `mode`: "ANY 1" for "async", and otherwise "async".
 

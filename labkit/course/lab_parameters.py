@@ -196,11 +196,13 @@ class ReadReplicasLab(LabParameters):
         "connections": "connections that they share, without a quota",
         "processes": "load generators",
         "policy": "choice of a replica",
+        "hit_ratio": "share of searches for a name that exists",
         "duration_s": "measured seconds per query and arm (primary only, or replicas)",
         "quota_cpus": "CPU quota per server in the last test, cores",
         "turns_s": "measured seconds per arm with that quota",
         "node_memory": memory_limit.LABEL,
     }
+    revision_by_parameter: ClassVar = {"hit_ratio": 2}
     setup_parameters = ("provider", "users", "node_memory")
     added_parameters: ClassVar = {
         "processes": ParameterLine("connections", "load generators;"),
@@ -208,7 +210,7 @@ class ReadReplicasLab(LabParameters):
     }
     without_spelling_check = ("node_memory",)
     load_options: ClassVar = {
-        "runs": ("users", "vus", "connections", "policy", "duration_s"),
+        "runs": ("users", "vus", "connections", "policy", "duration_s", "hit_ratio"),
         "limited": ("users", "vus", "policy"),
     }
 
@@ -219,6 +221,7 @@ class ReadReplicasLab(LabParameters):
     connections: int = _load_option("connections", 32)
     processes: Any = param(AUTO, "number of load generators")  # a number or "auto"; `find_conflicts` checks it
     policy: Policy = "round-robin"
+    hit_ratio: float = _load_option("hit_ratio", 0)
     duration_s: float = _load_option("duration_s", 8)
     turns_s: float = _load_option("duration_s", 3)
     quota_cpus: float = param(0.25, "CPU quota of each node", low=0)
@@ -236,8 +239,9 @@ class ReadReplicasLab(LabParameters):
             load = LoadTestOptions.build({name: namespace.get(name) for name in ("vus", "connections", "processes")})
             generators = load.limit_automatic_generators(load.connections // _LAB_1_REPLICAS).processes
             namespace = {**namespace, "processes": generators}
-        # Only `quota_cpus` can be 0, and then its test is skipped. Only `node_memory` can be empty.
-        return {label: value for label, value in super().label_variables(namespace).items() if value not in (0, "")}
+        optional = [cls.report_labels[name] for name in ("quota_cpus", "node_memory")]  # 0 and "" turn them off
+        labelled = super().label_variables(namespace)
+        return {label: value for label, value in labelled.items() if value or label not in optional}
 
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts()

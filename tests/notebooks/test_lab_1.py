@@ -41,6 +41,12 @@ def test_lab_1_moves_the_load_to_the_replicas(request, execution, provider):
     finding, conditions, evidence = split_report(check_hand_in(folder / "out.ipynb", figures))
     assert all(fact in conditions for fact in ("| 5,000 |", "| 20 |", provider, "PostgreSQL 1", labkit.__version__))
     assert not re.search(r"\btargets?\b|called slight", conditions + evidence)
+    assert all(words in finding for words in ("load moved", "median latency", "found nobody"))
+    assert "a name that exists | 0 |" in conditions
+    assert not re.search(r"least-in-flight|original report", finding + evidence)
+    assert len(re.findall(r"Row: [\da-f-]{36} \| ", evidence)) == 2
+    addresses = re.findall(r"(?m)^(?:host|local) .*?(\w+) scram-sha-256$", evidence)
+    assert addresses == ["samehost", "all" if provider == "docker" else "samenet"]
     for workload in ("get-user", "search-users"):
         before, after = (values.loc[f"{workload}, {arm}", "requests/s"] for arm in ("primary only", "replicas"))
         change = format_relative_change(after / before - 1)

@@ -150,6 +150,12 @@ def test_tags_that_resemble_node_memory_only_warn(capsys):
     assert [line.split("`")[1] for line in capsys.readouterr().err.splitlines()] == list(tags)
 
 
+@pytest.mark.parametrize(("given", "used"), [(0, 0), ("0.5", 0.5), (1, 1), (None, 0), (2, 0), (-1, 0), ("all", 0)])
+def test_conditions_list_the_hit_ratio_that_runs(given, used):
+    lab, variables = LAB_PARAMETERS[1], check(1, {"hit_ratio": given})
+    assert lab.label_variables(variables)[lab.report_labels["hit_ratio"]] == variables["hit_ratio"] == used
+
+
 def test_tags_that_resemble_control_only_warn(capsys):
     tags = dict.fromkeys(("controls", "controller", "control_group", "CONTROL"), "a")
     assert check(2, tags | {"control": "false"})["control"] is False

@@ -29,6 +29,8 @@ LAB_1 = [
     ("a parameter without effect", lambda lab: lab.edit("users = 1000", 'fail_if = "never"\nusers = 1000'), []),
     ("a memory limit", lambda lab: lab.set(node_memory="1g"), [PARAMETERS, START, LOADS, WAITS, QUOTA]),
     ("the limit set back", lambda lab: lab.set(node_memory=""), []),
+    ("searches that find users", lambda lab: lab.set(hit_ratio=1), [PARAMETERS, START, LOADS, WAITS]),
+    ("the searches set back", lambda lab: lab.set(hit_ratio=0), []),
     ("other users, not yet measured", lambda lab: lab.set(vus=5), [PARAMETERS, START, LOADS, QUOTA]),
     ("the loads with those users", lambda lab: lab.run(LOADS), [PARAMETERS, START, LOADS, QUOTA]),
     ("the parameter set back", lambda lab: lab.set(vus=2), [PARAMETERS, START, LOADS, QUOTA]),
