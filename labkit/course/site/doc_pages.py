@@ -46,10 +46,19 @@ def copy_pages(source: Path) -> list[str]:
         copy.parent.mkdir(parents=True, exist_ok=True)
         if original.suffix == ".md":
             # MyST resolves no link to an HTML anchor, such as that of a hand-in's chapter, so make it a MyST target.
-            copy.write_text(_HTML_ANCHOR.sub(r"(\1)=", original.read_text(encoding="utf-8")), encoding="utf-8")
+            copy.write_text(_HTML_ANCHOR.sub(r"(\1)=", _redirect_readme_links(original)), encoding="utf-8")
         else:
             shutil.copyfile(original, copy)
     return pages[1:]
+
+
+def _redirect_readme_links(page: Path) -> str:
+    """Return a page's text, with its links to the project's README pointed at `index.md`."""
+
+    def redirect(link: re.Match[str]) -> str:
+        return link[0].replace(_README, "index.md", 1) if _resolve_link(page, link[1]) == _README else link[0]
+
+    return _LINK.sub(redirect, page.read_text(encoding="utf-8"))
 
 
 def sort_manual_pages(pages: Sequence[str]) -> list[str]:
