@@ -7,6 +7,7 @@ tests/cluster/ha/test_compose_undo.py tests the undo of a failover.
 from __future__ import annotations
 
 import json
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,7 @@ from labkit.clusters.waiting import wait_until
 pytestmark = [needs("docker"), pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(600)]
 
 _BLOCKS = manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "own_stack.md")
-READS, WRITES, OWN_TOOL = (code for language, code in _BLOCKS if language == "python")
+READS, TURNS, WRITES, OWN_TOOL = (code for language, code in _BLOCKS if language == "python")
 SETUP = READS.partition("before = ")[0]
 MOVE_READS = "# Now switch your backend to the replicas, and restart it."
 K6_SCRIPT = """
@@ -93,6 +94,24 @@ def test_reads_move_to_the_replicas(awkward: Project) -> None:
     nodes = [AWKWARD.primary, *AWKWARD.replicas]
     assert cpu_before[nodes].idxmax() == cpu_after[nodes].idxmin() == AWKWARD.primary
     assert cpu_after["backend"] > cpu_after["postgres-exporter"]
+
+
+@pytest.mark.before_release
+def test_two_backends_take_turns(awkward: Project) -> None:
+    variables: dict[str, Any] = {}
+    run_program(SETUP, variables, name_project(awkward))
+    name = f"{awkward.name}-second"
+    awkward.compose("run", "-d", "--no-deps", f"--name={name}", "-p", "127.0.0.1::8080", "backend")
+    try:
+        logs = ["docker", "logs", name]
+        wait_until(lambda: b"running" in subprocess.run(logs, capture_output=True).stderr, 180, "the second backend")
+        address = subprocess.check_output(["docker", "port", name, "8080"], text=True).strip()
+        run_program(TURNS, variables, {"127.0.0.1:8081": address, "vus=100": "vus=10, duration_s=3"})
+    finally:
+        subprocess.run(["docker", "rm", "--force", name], capture_output=True, check=True)
+    table = variables["run"].table()
+    assert table[["arm", "errors"]].to_numpy().tolist() == [["primary only", 0], ["replicas", 0]]
+    assert (table["requests"] > 0).all()
 
 
 @needs("k6")
