@@ -97,7 +97,9 @@ def _build_speed_table(kills: Sequence[_AuditedKill]) -> list[CellOutput]:
     rows = [[name, *map(format_number, speed)] for name, speed in speeds.items()]
     outputs = [lab_report.build_table(_SPEED_COLUMNS, rows)]
     if len(rows) > 1:
-        outputs.append(build_html_output("These are two loads in a row, so the difference in speed is rough."))
+        rates = f"the main experiment wrote {rows[0][1]} rows per second, and the control {rows[1][1]}"
+        caution = "These are two loads in a row, so the difference is rough."
+        outputs.append(build_html_output(f"Before the first disconnection, {rates}. {caution}"))
     return outputs
 
 
