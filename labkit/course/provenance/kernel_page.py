@@ -15,7 +15,7 @@ from labkit.course.provenance.tracing import Execution, Tracer
 from labkit.course.provenance.variables import parse_statements
 from labkit.errors import LabkitError
 from labkit.kit.measuring import notebook_runs
-from labkit.results.store import Run
+from labkit.results.store import Run, read_run
 
 _PAGES: list[_KernelPage] = []
 """The page of the lab that this kernel started last; empty outside a Jupyter kernel."""
@@ -85,7 +85,8 @@ class _KernelPage:
         """Store the lab's number in the current cell's runs, so that a hand-in can tell that the lab has run again."""
         with contextlib.suppress(LabkitError, OSError):  # a failure costs only that warning
             for run in self._open_measured_runs():
-                run.update(measured_by_lab=self.tracer.lab)
+                # The cell's own Run may lack fields that were stored since, and would overwrite them.
+                read_run(run.path).update(measured_by_lab=self.tracer.lab)
 
     def _open_measured_runs(self) -> Iterator[Run]:
         return notebook_runs.open_runs(notebook_runs.list_finished_runs()[self._earlier_runs :])
