@@ -124,7 +124,7 @@ def build_loss_finding(
     fault = " (both times, the lab disconnected the replicas before the kill)" if were_isolated else ""
     sentences = [
         f"{result}; with {other.conditions}, {other.loss} were lost{fault}.",
-        f"This report shows the steps of the main experiment, with {kill_finding.name_mode(main.mode)}.",
+        f"The main experiment had {kill_finding.name_mode(main.mode)}.",
         *details,
         "The control had the same load and fault in the other mode, on a fresh cluster.",
         *(f"The control's count is uncertain: {warning}." for warning in other.audit.warnings),
