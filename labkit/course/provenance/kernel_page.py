@@ -82,7 +82,7 @@ class _KernelPage:
             self._shell.display_pub.publish(data)
 
     def _mark_measured_runs(self) -> None:
-        """Store the lab's number in the current cell's runs, so that a hand-in can detect that the lab has run again."""
+        """Store the lab's number in the current cell's runs, so that a hand-in notices if the lab has run again."""
         with contextlib.suppress(LabkitError, OSError):  # a failure costs only that warning
             for run in self._open_measured_runs():
                 # The cell's own Run may lack fields that were stored since, and would overwrite them.
