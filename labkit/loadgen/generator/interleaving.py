@@ -47,7 +47,8 @@ _STALL_NS = 200_000_000  # A request that outlasts the lead-out by this time has
 _VOTE_POLL_S = 0.001
 _AGREEMENT_NS = 1_000_000_000  # how long a shard waits for the others, after the requests of a stall have timed out
 _MAX_TIMEOUTS_PER_WARMUP = 5  # on a node that hangs, an arm's warm-up ends within this many request timeouts
-_BACKEND_PROBE_S = 0.5
+_BACKEND_PROBE_S = 0.5, 8.0  # the first and the longest
+_P99S_PER_PROBE = 3
 _MAX_REOPENING_NS = 1_000_000_000
 
 
@@ -242,15 +243,26 @@ class _BackendEngine(_ResumableEngine):
         self._ramp_up_ns, self._stall_ns = cell.expected_mean_ns, cell.drain_ns + _STALL_NS
 
     def warm_up(self, should_stop: Callable[[], bool]) -> ArmPace:
-        """Run the load without recording it, and return the latency of the warm backend, its queue included."""
-        spec = self._spec
-        assert isinstance(spec.arrivals, ClosedLoop)
-        for duration_s in (max(spec.warmup_s, _MIN_WARMUP_S), _BACKEND_PROBE_S):
-            probe = dataclasses.replace(spec, warmup_s=0.0, duration_s=duration_s)
-            self.run_turn(probe, recorder := _create_discarding_recorder(probe), should_stop)
+        """Run the load without recording it, and return the latency of the warm backend, its queue included.
+
+        A queue that is not served in order has waits that outlast a short probe, so the probes grow with the p99.
+        """
+        self._probe(max(self._spec.warmup_s, _MIN_WARMUP_S), should_stop)
+        duration_s, longest_s = _BACKEND_PROBE_S
+        pace = self._probe(duration_s, should_stop)
+        while duration_s < min(_P99S_PER_PROBE * pace.p99_s, longest_s) and not should_stop():
+            duration_s = min(max(2 * duration_s, (_P99S_PER_PROBE + 1) * pace.p99_s), longest_s)
+            # Another shard may have finished its probes, and then this one meets a shorter queue.
+            pace = max(pace, self._probe(duration_s, should_stop), key=lambda each: each.p99_s)
+        return pace
+
+    def _probe(self, duration_s: float, should_stop: Callable[[], bool]) -> ArmPace:
+        probe = dataclasses.replace(self._spec, warmup_s=0.0, duration_s=duration_s)
+        assert isinstance(probe.arrivals, ClosedLoop)
+        self.run_turn(probe, recorder := _create_discarding_recorder(probe), should_stop)
         latency_s = np.sort(recorder.take_new_records(), order="start_ns")["latency_ns"] / 1e9
-        if len(latency_s) > spec.arrivals.users:  # The users' first requests met a queue that was still filling.
-            latency_s = latency_s[spec.arrivals.users :]
+        if len(latency_s) > probe.arrivals.users:  # The users' first requests met a queue that was still filling.
+            latency_s = latency_s[probe.arrivals.users :]
         return ArmPace(float(latency_s.mean()), float(np.quantile(latency_s, 0.99))) if len(latency_s) else ArmPace(0.0)
 
     def measure(self, wait_for_start: Callable[[], int], should_stop: Callable[[], bool]) -> LoadStats:

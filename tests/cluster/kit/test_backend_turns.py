@@ -1,6 +1,9 @@
 """A dict of HTTP requests as the workload: backends that take turns, checked against the servers' logs."""
 
 import contextlib
+import math
+import random
+import threading
 
 import pytest
 from fixtures import api_server
@@ -74,6 +77,34 @@ def test_responses_without_a_queue_do_not_come_in_waves(cluster):
     models = {"0.3 s": ServerModel(100, 0.3), "0.45 s": ServerModel(100, 0.45)}
     run = load_models(cluster, models, vus=100, duration_s=3)
     assert list(run.table().requests_per_s) == pytest.approx([100 / 0.3, 100 / 0.45], rel=0.07)
+
+
+@pytest.mark.before_release
+def test_queue_in_random_order_keeps_the_tail_of_a_plain_load(cluster):
+    waiting, stop, rng = [], threading.Event(), random.Random(1)
+
+    def release_one_at_random():
+        while not stop.wait(0.004):
+            if waiting:
+                waiting.pop(rng.randrange(len(waiting))).set()
+
+    with serve_api() as server:
+
+        class Handler(server.RequestHandlerClass):
+            def do_GET(self):
+                waiting.append(released := threading.Event())
+                released.wait(30)
+                self.reply(200, "{}")
+
+        server.RequestHandlerClass, request = Handler, labkit.http(server.url).get("/")
+        threading.Thread(target=release_one_at_random, daemon=True).start()
+        try:
+            run = labkit.load_test(cluster, {"a": request, "b": request}, vus=80, duration_s=12)
+        finally:
+            stop.set()
+    assert all(block.batch is not None for block in run.blocks)
+    for row in run.table().itertuples():  # The waits are geometric, and Little's law gives their mean.
+        assert row.p99_ms == pytest.approx(math.log(100) * 1000 * 80 / row.requests_per_s, rel=0.2)
 
 
 def test_arms_have_own_lists_and_logins_and_lose_no_request_to_closed_connections(cluster, servers, apis, monkeypatch):
