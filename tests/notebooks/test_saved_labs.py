@@ -111,9 +111,11 @@ def embedded_cluster_removal(lab_data, file):
 @for_each_version(1)
 def test_saved_lab_1_runs_through_to_its_hand_in(file, tmp_path):
     checks = """
-results = pd.concat(run.table() for run in runs.values())
+# In 0.4.0, each arm has a run of its own.
+loads = [run for each in runs.values() for run in (each.values() if isinstance(each, dict) else [each])]
+results = pd.concat(run.table() for run in loads)
 assert len(results) == 4 and (results.requests_per_s > 0).all() and (results.errors == 0).all(), results
-assert runs["get-user"].parameters["vus"] == 8
+assert {run.parameters["vus"] for run in loads} == {8}
 """
     sizes = {"users": 5000, "vus": 8, "connections": 4, "duration_s": 2, "turns_s": 1}
     report = run_saved_lab(file, tmp_path, "lab-read-replicas", checks, **sizes)
