@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import queue
 import re
 import subprocess
@@ -80,7 +81,8 @@ def open_lab(request, stack, backend, *, before_url=None, **parameters):
     """Return the variables of a lab 4 whose cell with `load_reads` has run."""
     lab = labkit.StackLab(request.node.name, "", "both", allow_undo=False, example="", before_url=before_url)
     names = {"vus": 4, "duration_s": 0.5, "move_reads": "", "move_reads_back": "", "check_reads": True, **parameters}
-    names |= {"labkit": labkit, "lab": lab, "stack": stack, "api": Api(backend.url)}
+    kit = types.SimpleNamespace(load_test=functools.partial(labkit.load_test, warmup_s=0.1))  # saves time
+    names |= {"labkit": kit, "lab": lab, "stack": stack, "api": Api(backend.url)}
     lab._parameters = names
     run_cell("def load_reads", names)
     return names
