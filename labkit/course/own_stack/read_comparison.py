@@ -290,7 +290,7 @@ def _find_idle_replicas(run: Run) -> set[str]:
 
 
 def _compute_scan_percents(runs: Sequence[Run]) -> pd.Series[int]:
-    counts = pd.DataFrame(map(count_scans, runs)).sum()
+    counts: pd.Series[int] = pd.DataFrame(map(count_scans, runs)).sum()
     return (100 * counts / counts.sum()).fillna(0).round().astype(int)
 
 

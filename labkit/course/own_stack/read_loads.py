@@ -324,7 +324,7 @@ def _check_serving_nodes(
             raise Declined(reason, remedy=[make_text_remedy(f"{advice}, and run this cell again"), _SKIP_CHECK])
         print_notice(f"Warning: {reason}", in_hand_in=True)
     table = read_check.add_row_counts(stack, requests, table)
-    return table.drop(columns=read_check.COSTS), {name: table[name].to_dict() for name in table}
+    return table.drop(columns=read_check.COSTS), {str(name): table[name].to_dict() for name in table}
 
 
 def _get_start(runs: Mapping[str, Run]) -> str:
