@@ -71,6 +71,8 @@ class LabParameters(Parameters):
     """
     without_spelling_check: ClassVar[tuple[str, ...]] = ()
     """The added parameters for which a similar name is only a tag in every copy, because jobs may already use it."""
+    tag_if_refused: ClassVar[tuple[str, ...]] = ()
+    """The added parameters for which a refused value is only a tag, as it is for those of `revision_by_parameter`."""
     can_resume: ClassVar[bool] = False
     """Whether the lab goes on from stored runs, perhaps days later."""
 
@@ -88,7 +90,7 @@ class LabParameters(Parameters):
         known = cls._list_names(namespace)
         possible_tags = [*cls.without_spelling_check, *cls.revision_by_parameter]
         problems = notebook_parameters.check_parameter_names(namespace, [*known, *cls.unchecked], possible_tags)
-        for name in sorted(cls.revision_by_parameter.keys() & known & namespace.keys()):
+        for name in sorted({*cls.revision_by_parameter, *cls.tag_if_refused}.intersection(known, namespace)):
             cls._replace_tag_by_default(namespace, name)
         values = cls._select_used_values({name: namespace[name] for name in known if name in namespace})
         try:
@@ -287,6 +289,7 @@ class FailoverLab(_LabThatKills):
     setup_parameters = ("provider", "mode")
     added_parameters: ClassVar = {"control": _CONTROL_LINE}
     without_spelling_check = ("control",)
+    tag_if_refused = ("control",)
     load_options: ClassVar = {"writes": ("vus",)}
     variables_changed_by_load = ("replicas",)
 

@@ -17,13 +17,14 @@ def read_parameter_cell(number):
     return next(cell.source for cell in cells if "parameters" in cell.metadata.get("tags", []))
 
 
-def check(number, injected, added_lines=""):
+def check(number, injected, added_lines="", *, has_revision=True):
     """Check the current lab's parameters after its parameter cell and papermill's cell, and return its variables."""
     cells = [f"{read_parameter_cell(number)}\n{added_lines}", "# Parameters\n"]
     cells[1] += "\n".join(f"{name} = {value!r}" for name, value in injected.items())
     variables = {"In": cells}
     exec("\n".join(cells), variables)
-    LAB_PARAMETERS[number].check_variables(variables, LAB_PARAMETERS[number].get_current_revision())
+    lab = LAB_PARAMETERS[number]
+    lab.check_variables(variables, lab.get_current_revision() if has_revision else None)
     return variables
 
 
@@ -73,7 +74,6 @@ def test_tags_only_warn_and_a_students_own_parameter_is_known(number, capsys):
         (1, {"quota_cpus": 0.005}),
         (4, {"register_json": '{"name": "a"}'}),
         (2, {"provider": "attach", "mode": "ANY1", "vus": 1.5, "duration_s": -1, "lag_s": "1,5"}),
-        (2, {"control": "async"}),
         (3, {"provider": "podman", "users": "many", "duration_s": 0}),
         (4, {"mode": "sync", "allow_undo": "false", "url": "localhost", "writers": 0, "login_json": "{}"}),
         (4, {"url": "http://localhost", "cluster_name": "Other", "search_query": "a=b", "write_s": -1}),
@@ -162,6 +162,20 @@ def test_tags_that_resemble_control_only_warn(capsys):
     assert [line.split("`")[1] for line in capsys.readouterr().err.splitlines()] == list(tags)
 
 
+@pytest.mark.parametrize("has_revision", [True, False])
+@pytest.mark.parametrize("tag", ["baseline", "async", "", 0, 2, 0.5])
+def test_value_that_control_cannot_take_is_a_tag_and_the_control_runs(tag, has_revision, capsys):
+    assert check(2, {"control": tag}, has_revision=has_revision)["control"] is True
+    assert "counts as a tag" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("has_revision", [True, False])
+@pytest.mark.parametrize(("given", "runs"), [("no", False), ("off", False), ("yes", True), (None, True)])
+def test_value_that_control_can_take_keeps_its_meaning(given, runs, has_revision, capsys):
+    assert check(2, {"control": given}, has_revision=has_revision)["control"] == runs
+    assert capsys.readouterr().err == ""
+
+
 def run_saved_copy(number, absent, injected):
     """Return the variables of a copy of a lab that lacks the parameter `absent`, after papermill's cell."""
     lines = [line for line in read_parameter_cell(number).splitlines() if not line.startswith(f"{absent} =")]
@@ -214,8 +228,12 @@ def test_only_the_labs_own_line_of_a_newer_parameter_can_stop_the_lab(number, na
     assert [1] not in lab.label_variables(variables).values()
 
     assert f"# {line.comment}" in read_parameter_cell(number)
-    with pytest.raises(labkit.BadInput, match=name):
-        lab.check_variables(run_retyped_cell(number, name, f"[1]  # {line.comment}", keeps_place=keeps_place))
+    with_labs_line = run_retyped_cell(number, name, f"[1]  # {line.comment}", keeps_place=keeps_place)
+    if name == "control":
+        assert lab.check_variables(with_labs_line).control is with_labs_line["control"] is True
+    else:
+        with pytest.raises(labkit.BadInput, match=name):
+            lab.check_variables(with_labs_line)
 
 
 @pytest.mark.parametrize("value", ["no", None, {"lost": 0}])
