@@ -101,7 +101,7 @@ def test_kernel_uses_tcp_if_unix_sockets_do_not_work(tmp_path, monkeypatch):
 def test_document_describes_the_set_up_without_a_password(homework):
     text = render_hand_in(homework / "homework.html").section.text
     assert "labkit_replication True True False" in " ".join(text.split())
-    assert "labkit_replication samehost scram-sha-256" in text
+    assert "host all,replication labkit_admin,labkit_app,labkit_replication samehost scram-sha-256" in text
     assert re.search(r"user=labkit_replication .*host=127\.0\.0\.1 .*application_name=pg2", text)
     assert all(path in text for path in ("/user/get/{id}", "/user/search"))
     assert not any("password=" in (homework / name).read_text() for name in EXECUTED_LABS)
