@@ -23,6 +23,7 @@ import click
 import psutil
 
 from labkit._internal import files, paths
+from labkit._internal.optional_readings import OptionalReading
 from labkit.cli import error_text
 from labkit.clusters.providers.docker import own_container
 from labkit.clusters.providers.docker.engine import Engine
@@ -51,13 +52,15 @@ def main(arguments: Sequence[str]) -> int:
 
     With `--exec` first, the command joins a container that is already set up, and leaves its servers running.
     """
-    storage = _switch_to_clone_owner()
     link = Path(os.environ[paths.CLUSTERS_VARIABLE])
     if arguments and arguments[0] == "--exec":
         if not link.is_symlink():
             raise LabkitError("the container is still starting; `docker compose logs lab` shows what it waits for")
+        creator = link.lstat()  # the user of the running servers, whoever owns the clone by now
+        _switch_user(creator.st_uid, creator.st_gid)
         os.execvp(arguments[1], list(arguments[1:]))
-    link.unlink(missing_ok=True)
+    link.unlink(missing_ok=True)  # as root, because the last start may have had another user
+    storage = _switch_user(*_find_clone_owner())
     if arguments and not shutil.which(arguments[0]):
         raise BadInput(f"the container has no command {arguments[0]!r}; begin with labkit, papermill, python or bash")
     is_jupyter = list(arguments) in ([], ["labkit", "lab"])
@@ -80,25 +83,37 @@ def main(arguments: Sequence[str]) -> int:
                 )
 
 
-def _switch_to_clone_owner() -> Path:
-    """Become the user who owns the clone, with access to the engine, and return that user's folder on the volume.
+def _find_clone_owner() -> tuple[int, int]:
+    """Return the user and group ID of the clone's owner.
 
     With Docker Desktop or rootless Docker, that user may be root: they map root's files to the host's user.
     """
-    clone = paths.project_folder().stat()
-    storage = _VOLUME / str(clone.st_uid)
+    clone = paths.project_folder()
+    # Docker Desktop's file system reports the last user who accessed a folder as its owner. Each user has separate
+    # clusters on the volume, so following that owner would hide the clusters of the last start.
+    with OptionalReading():
+        file_systems = {mount.mountpoint: mount.fstype for mount in psutil.disk_partitions(all=True)}
+        if file_systems.get(str(clone)) == "fakeowner":
+            return os.geteuid(), os.getegid()
+    status = clone.stat()
+    return status.st_uid, status.st_gid
+
+
+def _switch_user(uid: int, gid: int) -> Path:
+    """Become a user, with access to the engine, and return that user's folder on the volume. Raises BadInput."""
+    storage = _VOLUME / str(uid)
     home = storage / "home"
     if os.geteuid() == 0:
         for folder, mode in ((storage, 0o711), (home, 0o700)):
             folder.mkdir(mode, parents=True, exist_ok=True)
-            os.chown(folder, clone.st_uid, clone.st_gid)
-        if all(user.pw_uid != clone.st_uid for user in pwd.getpwall()):  # initdb needs a user name
+            os.chown(folder, uid, gid)
+        if all(user.pw_uid != uid for user in pwd.getpwall()):  # initdb needs a user name
             with Path("/etc/passwd").open("a", encoding="utf-8") as users:
-                users.write(f"lab:x:{clone.st_uid}:{clone.st_gid}::{home}:/bin/bash\n")
+                users.write(f"lab:x:{uid}:{gid}::{home}:/bin/bash\n")
         os.setgroups([_ENGINE_SOCKET.stat().st_gid] if _ENGINE_SOCKET.exists() else [])
-        os.setgid(clone.st_gid)
-        os.setuid(clone.st_uid)
-    elif os.geteuid() != clone.st_uid or not home.is_dir():
+        os.setgid(gid)
+        os.setuid(uid)
+    elif os.geteuid() != uid or not home.is_dir():
         raise BadInput("leave out --user: the container starts as root, and then becomes the clone's owner")
     os.environ["HOME"] = str(home)
     os.environ["PATH"] = os.environ["PATH"].replace(f"{_IMAGE_FILES}/bin:", "")
