@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import ipaddress
 import re
 import socket
 import sys
+import threading
 from pathlib import Path
 
 from labkit._internal.optional_readings import OptionalReading
 
 _MOUNT_TABLE = Path("/proc/self/mountinfo")
 _ROUTING_TABLE = Path("/proc/net/route")
+_DNS_DEADLINE_S = 1.0
 _NETWORK_FILE_MOUNT = re.compile(r"/([0-9a-f]{64})/(?:userdata/)?(hostname|hosts|resolv\.conf) /etc/\2 ")
 
 
@@ -40,11 +43,24 @@ def read_default_gateway() -> str | None:
 
 def find_host_address() -> str | None:
     """Return the address of the user's machine. Under Docker Desktop, the gateway is only its virtual machine."""
-    return _resolve_docker_host() or read_default_gateway()
+    return _resolve_rancher_host() or _resolve_host("host.docker.internal") or read_default_gateway()
 
 
 @functools.cache
-def _resolve_docker_host() -> str | None:
+def _resolve_rancher_host() -> str | None:
+    """Return the host's address on Rancher Desktop, where `host-gateway` maps host.docker.internal to the bridge.
+
+    Other engines forward the query to the network's DNS server, which may be unreachable, or resolve every name.
+    """
+    found: list[str | None] = []
+    lookup = threading.Thread(target=lambda: found.append(_resolve_host("host.rancher-desktop.internal")), daemon=True)
+    lookup.start()
+    lookup.join(_DNS_DEADLINE_S)
+    return next((address for address in found if address and ipaddress.ip_address(address).is_private), None)
+
+
+@functools.cache
+def _resolve_host(name: str) -> str | None:
     with contextlib.suppress(OSError):
-        return socket.gethostbyname("host.docker.internal")
+        return socket.gethostbyname(name)
     return None
