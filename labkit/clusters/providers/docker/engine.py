@@ -24,6 +24,7 @@ from urllib.parse import urlsplit
 import docker
 import requests
 from docker.context.config import get_current_context_name
+from docker.credentials.errors import StoreError
 from docker.errors import APIError, DockerException, NotFound
 from docker.models.containers import Container
 from docker.tls import TLSConfig
@@ -76,6 +77,7 @@ class Engine:
         api = tuple(int(part) for part in version.split("."))
         # Podman responds to a request for statistics at once, but streams them only every 5 s.
         is_podman = any(component["Name"] == "Podman Engine" for component in version_info.get("Components") or ())
+        self._is_podman = is_podman
         self.has_stats_on_demand = is_podman or api >= _STATS_ON_DEMAND_API
         # From Docker 27, a starting container's health is checked every 5 s, whatever its interval is.
         self.checks_health_early = not is_podman and api >= _EARLY_HEALTH_CHECK_API
@@ -168,16 +170,22 @@ class Engine:
             try:
                 self._client.images.get(image)
             except NotFound:
-                try:
-                    self._client.images.pull(image)
-                except APIError as error:
-                    raise ProviderUnavailable(
-                        f"the image {image} is not on this machine and cannot be pulled: {_format_api_error(error)}",
-                        remedy=[
-                            make_text_remedy("check the network"),
-                            make_env_variable_remedy("LABKIT_PG_IMAGE", "an image that is on this machine"),
-                        ],
-                    ) from error
+                self._pull_image(image)
+
+    def _pull_image(self, image: str) -> None:
+        # A pull that fails midway has the status 200, and its error is in the progress, which images.pull() discards.
+        try:
+            for progress in self._client.api.pull(image, stream=True, decode=True):
+                if failure := (progress.get("errorDetail") or {}).get("message") or progress.get("error"):
+                    raise _make_pull_error(image, failure)
+            self._client.images.get(image)
+        except APIError as error:
+            raise _make_pull_error(image, _format_api_error(error)) from error
+        except DockerException as error:
+            if not isinstance(error.__cause__, StoreError):
+                raise
+            advice = "repair the credential helper, or remove it from credsStore or credHelpers in Docker's config.json"
+            raise _make_pull_error(image, str(error.__cause__), advice) from error
 
     def check_server_image(self, image: str) -> None:
         """Raise ProviderUnavailable if an image lacks the tools that configs/postgresql/node.sh needs."""
@@ -197,10 +205,12 @@ class Engine:
         """Return the CPUs and memory of the engine's host, and whether its kernel can limit them."""
         with translate_errors():
             info = self._client.info()
+        # Podman derives CpuCfsQuota from a file that only cgroup v1 has.
+        is_quota_unknown = self._is_podman and info.get("CgroupVersion") != "1"
         return EngineCapacity(
             cpus=int(info["NCPU"]),
             memory_bytes=int(info["MemTotal"]),
-            limits_cpus=bool(info.get("CpuCfsQuota", True)),
+            limits_cpus=is_quota_unknown or bool(info.get("CpuCfsQuota", True)),
             limits_memory=bool(info.get("MemoryLimit", True)),
         )
 
@@ -518,6 +528,18 @@ def _make_unavailable_error(reason: str, *remedies: Remedy) -> ProviderUnavailab
             make_env_variable_remedy("DOCKER_HOST", "the address of a running engine"),
             Remedy("use_context", "selects that context's engine", context="CONTEXT"),
             USE_EMBEDDED_REMEDY,
+        ],
+    )
+
+
+def _make_pull_error(image: str, reason: str, advice: str = "check the network") -> ProviderUnavailable:
+    if "no space left on device" in reason.lower():
+        advice = "free space on the engine's disk, whose use `docker system df` shows"
+    return ProviderUnavailable(
+        f"the image {image} is not on this machine and cannot be pulled: {reason}",
+        remedy=[
+            make_text_remedy(advice),
+            make_env_variable_remedy("LABKIT_PG_IMAGE", "an image that is on this machine"),
         ],
     )
 
