@@ -450,15 +450,19 @@ class ContainerServer(ContainerControl):
 
 
 def _describe_kill(container: Container, hint: str) -> list[str]:
-    """Return a line that explains why a container was killed; an empty list if it was not."""
+    """Return a line each if a stopped container was killed, and if one of its processes ran out of memory.
+
+    Docker sets OOMKilled for any process and keeps it until the next start, so it need not be the cause of the exit.
+    """
     state = container.attrs["State"]
     if state["Running"]:
         return []
-    limit = int(container.attrs["HostConfig"].get("Memory") or 0)
+    lines = ["the container was killed (exit 137)"] if state["ExitCode"] == _SIGKILLED else []
     if state.get("OOMKilled"):
-        amount = f" of {limit // MIB}m" if limit else ""
-        return [f"the kernel killed the server: out of memory, beyond its limit{amount}; {hint}"]
-    return ["the container was killed (exit 137)"] if state["ExitCode"] == _SIGKILLED else []
+        limit = int(container.attrs["HostConfig"].get("Memory") or 0)
+        advice = f", with a limit of {limit // MIB}m; {hint}" if limit else ""
+        lines.append(f"since the container's last start, the kernel killed one of its processes: out of memory{advice}")
+    return lines
 
 
 class ContainerNetwork:
