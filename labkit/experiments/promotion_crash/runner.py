@@ -27,6 +27,21 @@ from labkit.kit.measuring.run_setup import open_recorded_run, run_on_fresh_clust
 from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 from labkit.results.store import Run
 
+# Images of Debian 13, such as postgres:18, have perl but no chattr. The numbers are Linux's FS_IOC_GETFLAGS,
+# FS_IMMUTABLE_FL and FS_IOC_SETFLAGS.
+_CHATTR = r"""
+if [ -d /proc/self ] && ! command -v chattr >/dev/null && command -v perl >/dev/null; then
+    perl -e '
+        $buffer = pack("i", 0);
+        open(FILE, "<", "standby.signal") and ioctl(FILE, 0x80086601, $buffer) or die "standby.signal: $!\n";
+        $flags = unpack("i", $buffer);
+        $buffer = pack("i", $ARGV[0] eq "+i" ? $flags | 0x10 : $flags & ~0x10);
+        ioctl(FILE, 0x40086602, $buffer) or die "cannot set the flags of standby.signal: $!\n";
+    ' -- "$change"
+else
+    chattr "$change" standby.signal
+fi
+"""
 _DAMAGE_COMMANDS: dict[TamperingCause, tuple[str, str]] = {
     # Each value holds two shell commands. The first does the damage; the second undoes it, even after a server crash.
     "deleted": ("rm standby.signal", ""),
@@ -35,7 +50,7 @@ _DAMAGE_COMMANDS: dict[TamperingCause, tuple[str, str]] = {
         'if grep -qF "$PWD/standby.signal" /proc/self/mountinfo; then umount --lazy standby.signal; fi\n'
         "rm -f ../mounted.signal",
     ),
-    "immutable": ("chattr +i standby.signal", "chattr -i standby.signal"),
+    "immutable": (f"change=+i{_CHATTR}", f"change=-i{_CHATTR}"),
     # With the sticky bit, only the owner of the file or of the directory may delete the file, so give both to root.
     # PostgreSQL would not start in a data directory that root owns, but a running server continues.
     # Run chmod before chown, so that the server keeps access through its group. Otherwise the server exits with
