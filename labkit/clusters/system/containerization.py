@@ -50,13 +50,22 @@ def find_host_address() -> str | None:
 def _resolve_rancher_host() -> str | None:
     """Return the host's address on Rancher Desktop, where `host-gateway` maps host.docker.internal to the bridge.
 
-    Other engines forward the query to the network's DNS server, which may be unreachable, or resolve every name.
+    Other engines forward the query to the network's DNS server, which may be unreachable, or resolve every name,
+    as with a wildcard in a search domain.
     """
+    address = _resolve_host_with_deadline("host.rancher-desktop.internal")
+    if address is None or not ipaddress.ip_address(address).is_private:
+        return None
+    is_wildcard = address == _resolve_host_with_deadline("no-such-host.rancher-desktop.internal")
+    return None if is_wildcard else address
+
+
+def _resolve_host_with_deadline(name: str) -> str | None:
     found: list[str | None] = []
-    lookup = threading.Thread(target=lambda: found.append(_resolve_host("host.rancher-desktop.internal")), daemon=True)
+    lookup = threading.Thread(target=lambda: found.append(_resolve_host(name)), daemon=True)
     lookup.start()
     lookup.join(_DNS_DEADLINE_S)
-    return next((address for address in found if address and ipaddress.ip_address(address).is_private), None)
+    return found[0] if found else None
 
 
 @functools.cache

@@ -66,7 +66,10 @@ def test_an_oom_kill_is_not_taken_for_the_cause_of_the_exit(exit_code):
 
 @pytest.mark.parametrize(
     ("response", "expected"),
-    [("192.168.5.2", "192.168.5.2"), ("unknown name", BRIDGE), ("no response", BRIDGE), ("1.2.3.4", BRIDGE)],
+    [
+        ("192.168.5.2", "192.168.5.2"),
+        *((other, BRIDGE) for other in ("unknown name", "no response", "1.2.3.4", "wildcard")),
+    ],
 )
 def test_the_host_has_rancher_desktops_address_only_on_that_engine(monkeypatch, response, expected):
     is_over = threading.Event()
@@ -76,7 +79,9 @@ def test_the_host_has_rancher_desktops_address_only_on_that_engine(monkeypatch, 
             return BRIDGE
         if response == "no response":
             is_over.wait(60)
-        if not response[0].isdigit():
+        if response == "wildcard":
+            return "10.0.0.7"
+        if not response[0].isdigit() or name != "host.rancher-desktop.internal":
             raise socket.gaierror(response)
         return response
 
