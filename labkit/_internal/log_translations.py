@@ -61,3 +61,46 @@ LOG_REDIRECTED = (
     "завершення запису виводу Stderr",
     "终止日志输出到标准错误输出设备",
 )
+
+KILLED_BY_SIGNAL_9 = (
+    "was terminated by signal 9:",
+    "был завершён по сигналу 9:",
+    "wurde von Signal 9 beendet:",
+    "fue terminado por una señal 9:",
+    "a été arrêté par le signal 9 :",
+    "è stato terminato dal segnale 9:",
+    "はシグナル9で終了しました:",
+    "დასრულდა სიგნალით: 9:",
+    "프로세스가 9번 시그널을 받아 종료됨:",
+    "terminerades av signal 9:",
+    "був перерваний сигналом 9:",
+    "被信号 9 中断:",
+)
+"""The words that follow `(PID 71)` in the postmaster's message about a killed process."""
+
+NO_CONNECTION_SLOT = (
+    "too many clients",
+    "слишком много клиентов",
+    "schon zu viele Verbindungen",
+    "demasiados clientes",
+    "trop de clients",
+    "troppi client",
+    "クライアント数が多すぎます",
+    "მეტისმეტად ბევრი კლიენტია",
+    "최대 동시 접속자 수를 초과했습니다",
+    "för många klienter",
+    "забагато клієнтів",
+    "已经有太多的客户",
+    "connection slots are reserved",
+    "оставшиеся слоты подключений",
+    "die verbleibenden Verbindungen",
+    "las conexiones restantes",
+    "emplacements de connexions restants",
+    "rimanenti slot di connessione",
+    "残りの接続スロット",
+    "남은 연결 슬롯",
+    "resterande anslutningsslottar",
+    "слоти підключень, які залишились",
+    "已保留的连接位置",
+)
+"""Parts of the two messages that refuse a login because of max_connections."""

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
+from labkit._internal.log_translations import KILLED_BY_SIGNAL_9, NO_CONNECTION_SLOT
 from labkit._internal.number_formatting import MIB, format_quantity, join_with_and
 from labkit.analysis.frames import request_stats, run_time_axis
 from labkit.analysis.frames.operation_effects import RECONNECT_NS, OperationEffect, list_operation_effects
@@ -30,9 +31,9 @@ _MANY_ERRORS = 1000  # A truncated log has only a few thousand entries, however 
 # The values in: `for type uuid: "abc"`, `value "1e99" is out of range`, `no user 'Ann'`, `user 17`, and a UUID.
 _VALUE = re.compile(r"""(?<=: )".*|(?<=value )"[^"]*"|(?<!\w)'[^']*'|\b\w{8}(?:-\w{4}){3}-\w{12}\b|\b\d+\b""")
 _POSITION = re.compile(r" at character \d+$")
-_NO_CONNECTION_SLOT = re.compile("too many clients|connection slots are reserved")
+_NO_CONNECTION_SLOT = re.compile("|".join(map(re.escape, NO_CONNECTION_SLOT)))
 # Logged at the level LOG: `client backend (PID 71) was terminated by signal 9: Killed`.
-_KILLED_PROCESS = re.compile(r"\(PID \d+\) was terminated by signal 9\b")
+_KILLED_PROCESS = re.compile(rf"\(PID \d+\) ?(?:{'|'.join(map(re.escape, KILLED_BY_SIGNAL_9))})")
 _CANCELLATION = re.compile("due to user request|connection to client lost|canceling autovacuum task")
 """Errors that fail no request. The first two follow when a client has given up."""
 # A node's errors while its upstream is down, such as `could not receive data from WAL stream`.
