@@ -554,6 +554,9 @@ class Cluster(UserFacing):
             reason = cause.reason if cause else stall_diagnosis.explain_replica_lag(connection, target, 0.0)
             if reason and reason not in error.reason:
                 error.reason += f": {reason}"
+            if conflict := replay_blockers.explain_observed_conflict(connection, node.name):
+                error.reason += f"; {conflict.reason}" if reason else f": {conflict.reason}"
+                error.remedies += conflict.remedies
             raise
 
     def _check_catches_up(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:

@@ -6,8 +6,11 @@ replica with which it has a recovery conflict.
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Mapping
+
+import psycopg
 
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.number_formatting import join_with_and
@@ -29,7 +32,7 @@ REQUIRED_SETTING_NAMES = tuple(_REQUIRED_SETTINGS.values())
 RECOVERY_TARGET_SETTINGS = tuple(f"recovery_target{suffix}" for suffix in ("", "_lsn", "_name", "_time", "_xid"))
 # Lists the sessions that WAL replay is waiting for. For a lock conflict they are found in pg_locks, because
 # pg_blocking_pids() ignores the startup process. For a snapshot, buffer pin or tablespace conflict PostgreSQL does not
-# name the session, so the query lists every session that holds a snapshot.
+# name the session, so the query lists every session that holds a snapshot, or none if its parameter is false.
 _BLOCKING_SESSIONS_QUERY = """
 SELECT reader.pid, reader.usename::text, reader.application_name, reader.state
 FROM pg_stat_activity AS startup, pg_stat_activity AS reader
@@ -37,9 +40,19 @@ WHERE startup.backend_type = 'startup' AND reader.pid <> pg_backend_pid() AND CA
     WHEN startup.wait_event_type = 'Lock' THEN reader.pid IN (
         SELECT held.pid FROM pg_locks AS held JOIN pg_locks AS wanted USING (database, relation)
         WHERE held.granted AND NOT wanted.granted AND wanted.pid = startup.pid AND held.pid <> startup.pid)
-    ELSE startup.wait_event ~ '^(RecoveryConflict|BufferPin|BufferCleanup)' AND reader.backend_xmin IS NOT NULL END
+    ELSE %s AND startup.wait_event ~ '^(RecoveryConflict|BufferPin|BufferCleanup)'
+         AND reader.backend_xmin IS NOT NULL END
 ORDER BY reader.pid
 """
+_STARTUP_WAIT_QUERY = "SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'"
+# The startup process's wait event in each kind of recovery conflict (standby.c).
+_CONFLICT_KINDS = {
+    "relation": "lock",
+    "RecoveryConflictSnapshot": "snapshot",
+    "RecoveryConflictTablespace": "tablespace",
+    "BufferPin": "buffer pin",
+    "BufferCleanup": "buffer pin",
+}
 
 
 def find_settings_lower_than_pg_control(control: NodeControl, connection: sql.Connection) -> dict[str, int]:
@@ -149,9 +162,32 @@ def explain_replay_pause(
     return ClusterError(reason, node=node, remedy=remedy)
 
 
-def find_recovery_conflict(connection: sql.Connection, node: str) -> ClusterError | None:
-    """Return (not raise) an error that names the sessions which block WAL replay; None if there are none."""
-    sessions = connection.execute(_BLOCKING_SESSIONS_QUERY).fetchall()
+def explain_observed_conflict(connection: sql.Connection, node: str) -> ClusterError | None:
+    """Return (not raise) an error that names the holders of the lock which blocks replay, or else the kind of conflict.
+
+    Return None if replay waits for no session, or if pg_stat_activity cannot be read.
+    """
+    with contextlib.suppress(psycopg.Error), connection.transaction():
+        # The contested lock may be on a catalog that pg_stat_activity reads.
+        connection.execute("SET LOCAL statement_timeout = '2s'")
+        if lock_conflict := find_recovery_conflict(connection, node, include_suspects=False):
+            return lock_conflict
+        row = connection.execute(_STARTUP_WAIT_QUERY).fetchone()
+        if row and (kind := _CONFLICT_KINDS.get(row[0])):
+            reason = f"its WAL replay is blocked by a recovery conflict with a session on the replica ({kind})"
+            remedy = make_text_remedy("end the queries and transactions that are open on the replica")
+            return ClusterError(f"{reason}, for up to max_standby_streaming_delay", node=node, remedy=remedy)
+    return None
+
+
+def find_recovery_conflict(
+    connection: sql.Connection, node: str, *, include_suspects: bool = True
+) -> ClusterError | None:
+    """Return (not raise) an error that names the sessions which block WAL replay; None if there are none.
+
+    Only a lock's holders are certain. In any other conflict, the suspects are all sessions that hold a snapshot.
+    """
+    sessions = connection.execute(_BLOCKING_SESSIONS_QUERY, [include_suspects]).fetchall()
     if not sessions:
         return None
     listing = join_with_and(
