@@ -18,7 +18,16 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, make_text_remedy
 from labkit.cli import doctor, error_text, manager_status
 from labkit.cli.options import as_json_option, make_older_than_option, print_result
-from labkit.clusters import connection_reuse, disconnection, reservation, sql, stall_diagnosis, subscriptions, topology
+from labkit.clusters import (
+    connection_reuse,
+    disconnection,
+    reservation,
+    sql,
+    stall_diagnosis,
+    subscription_errors,
+    subscriptions,
+    topology,
+)
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
 from labkit.clusters.providers import PROVIDERS, get_provider, server_exits
@@ -140,7 +149,7 @@ def up_command(
         stores=stores,
     )
     statuses = [read_cluster_status(cluster)]
-    print_result(as_json, statuses, *_format_cluster_status(statuses))
+    print_result(as_json, _omit_notes(statuses), *_format_cluster_status(statuses))
 
 
 @click.command("status")
@@ -161,7 +170,9 @@ def status_command(name: str | None, provider_name: str, as_json: bool) -> None:
     statuses = [_read_status_by_name(listed, provider_name) for listed in (names if name is None else [name])]
     hint = error_text.format_remedies([Remedy("up", "finds or creates one", provider=provider_name)])
     print_result(
-        as_json, statuses, *(_format_cluster_status(statuses) if statuses else [f"there is no cluster; {hint}"])
+        as_json,
+        _omit_notes(statuses),
+        *(_format_cluster_status(statuses) if statuses else [f"there is no cluster; {hint}"]),
     )
     if refused := [node["name"] for status in statuses for node in status["nodes"] if node["login_refused"]]:
         raise ClusterError(f"login refused by {', '.join(refused)}")
@@ -312,7 +323,21 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
         "external_subscribers": [dataclasses.asdict(lag) for lag in lags.values() if lag.name not in node_names],
         "inactive_slots": [dataclasses.asdict(slot) for slot in slots],
         "conflicting_primaries": [dataclasses.asdict(competitor) for competitor in primaries],
+        "notes": _describe_subscription_errors(cluster, nodes),
     }
+
+
+def _omit_notes(statuses: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the statuses for --json. Their notes appear only in the text."""
+    return [{key: value for key, value in status.items() if key != "notes"} for status in statuses]
+
+
+def _describe_subscription_errors(cluster: Cluster, nodes: Sequence[dict[str, Any]]) -> list[str]:
+    """Describe the errors of the responsive subscribers, unless a student must find them in an exercise."""
+    subscribers = [node for node, status in zip(cluster.nodes, nodes, strict=True) if status["role"] == "subscriber"]
+    if not subscribers or read_current_exercise(cluster):
+        return []
+    return [line for node in subscribers for line in subscription_errors.describe_subscription_errors(node)]
 
 
 @connection_reuse.reuse_connections()
@@ -418,7 +443,7 @@ def _read_status_by_name(name: str, provider_name: str) -> dict[str, Any]:
 def _describe_unusable_cluster(name: str, provider_name: str, error: ClusterError) -> dict[str, Any]:
     problem = _format_problems([error])
     unknown = dict.fromkeys(("version", "binaries", "manager"))
-    lists = "nodes", "external_subscribers", "inactive_slots", "conflicting_primaries"
+    lists = "nodes", "external_subscribers", "inactive_slots", "conflicting_primaries", "notes"
     empty: dict[str, list[Any]] = {key: [] for key in lists}
     return {"name": name, "provider": provider_name, **unknown, "problem": problem, **empty}
 
@@ -436,6 +461,7 @@ def _format_cluster_status(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
             yield f"  {manager_status.format_manager_line(cluster['manager'])}"
         if cluster["problem"]:
             yield textwrap.indent(f"! {cluster['problem']}", "  ")
+        yield from (f"  ! {note}" for note in cluster["notes"])
         if cluster["nodes"]:
             yield from _format_node_table(cluster["nodes"], manager_status.format_member_states(cluster["manager"]))
         for lag in cluster["external_subscribers"]:

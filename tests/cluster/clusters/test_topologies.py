@@ -92,6 +92,12 @@ def test_a_cascade_is_healthy_and_lags_behind_the_primary(make_cluster):
     assert len(leaf.sql("TABLE missing")) == 1
 
 
+def list_subscription_errors(cluster):
+    status = read_cluster_status(cluster)
+    assert status["problem"] is None
+    return [line for line in _format_cluster_status([status]) if "subscription " in line]
+
+
 def test_a_subscriber_lags_from_a_conflict_on_and_is_never_a_primary(make_cluster):
     cluster = make_cluster(replicas=0, settings={"wal_level": "logical", "wal_retrieve_retry_interval": "200ms"})
     primary, subscriber = cluster.primary(), cluster.add_node("subscriber", initdb=True)
@@ -123,6 +129,23 @@ def test_a_subscriber_lags_from_a_conflict_on_and_is_never_a_primary(make_cluste
     roles = load.run.resources().groupby("node").role.agg(set).to_dict()
     assert roles == {"pg1": {"primary"}, "subscriber": {"subscriber"}, "empty": {"down"}}
     assert not frames.node_outages.find_outages(load.run)
+
+    subscriber.configure({"wal_retrieve_retry_interval": "200ms"})
+    with pytest.raises(ClusterError):
+        subscriber.sql("SELECT 1 / 0")
+    (line,) = wait_until(lambda: list_subscription_errors(cluster), 30, "the subscription's error")
+    assert '"notes"' in line
+    assert "duplicate key" in line or "insert_exists" in line  # the latter since PostgreSQL 18
+    subscriber.sql("ALTER SUBSCRIPTION notes DISABLE")
+    assert list_subscription_errors(cluster) == []
+    subscriber.sql("ALTER SUBSCRIPTION notes ENABLE")
+    subscriber.sql(f"ALTER SUBSCRIPTION healthy CONNECTION '{primary.conninfo()} dbname=hunter22 password=hunter22'")
+    subscriber.sql("DELETE FROM notes WHERE id = 2")
+    wait_until(lambda: len(subscriber.sql("TABLE notes")) == 2, 30, "the repaired subscription")
+    (line,) = wait_until(lambda: list_subscription_errors(cluster), 30, "the refused login")
+    assert '"healthy"' in line
+    assert "could not connect" in line
+    assert "hunter22" not in line
 
     subscriber.stop()
     query = "SELECT min(confirmed_flush_lsn - '0/0') AS lsn FROM pg_replication_slots HAVING NOT bool_or(active)"
@@ -168,6 +191,9 @@ def test_a_subscriber_has_unknown_lag_until_its_table_copy_succeeds(make_cluster
         run = labkit.load_test(cluster, "SELECT 1", rate=20, duration_s=0.5, warmup_s=0)
         assert frames.resources(run).query("metric in ('lag_s', 'lag_bytes')").empty
         assert "copy of public.notes" in run.record.not_measured["subscriber"]["lag_s"]
+        (line,) = wait_until(lambda: list_subscription_errors(cluster), 30, "the table copy's error")
+        assert "duplicate key" in line
         connection.execute("DELETE FROM notes")
     wait_until(lambda: get_lag(cluster, "subscriber").lag_s == 0, 60, "the table copy")
     assert read_status(cluster, "replication")[1] == ("streaming",)
+    assert list_subscription_errors(cluster) == []
