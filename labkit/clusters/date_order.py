@@ -9,7 +9,6 @@ from __future__ import annotations
 import datetime as dt
 from collections.abc import Callable
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -21,8 +20,18 @@ _DAY = f"{_MONTH}|{_DAY_AFTER_12}"
 _LONG_YEAR, _SHORT_YEAR, _ANY_YEAR = r"\d{3,}", r"\d\d?", r"\d+"
 _YEAR_THAT_IS_NO_DAY = rf"{_LONG_YEAR}|3[2-9]|[4-9]\d|00"
 _DOT, _ANY_SEPARATOR = r"\.", "[-/ .]+"
-# Matches "05.03.65", "5/3/65 10:30" and "5-Mar-65".
-_SHORT_DATE = r"^\D*(?P<first>\d\d?)[-/ .]+(?:(?P<second>\d\d?)|[A-Za-z]+)[-/ .]+(?P<third>\d\d?)(?:[^\d:]|$)"
+_MONTH_NAMES = (
+    "jan|january|feb|february|mar|march|apr|april|may|jun|june|jul|july|aug|august|"
+    "sep|sept|september|oct|october|nov|november|dec|december"
+)
+# Matches in "5-Mar-65" and after COPY's escape of a tab, but not in the zones America/Marigot and Atlantic/Jan_Mayen.
+_MONTH_NAME = rf"(?i)(?:^|[^a-z]|\\[tnr])(?:{_MONTH_NAMES})(?:[^a-z_]|$)"
+# Matches "05.03.65" and "5/3/65 10:30".
+_SHORT_DATE = r"^\D*(?P<first>\d\d?)[-/ .]+(?P<second>\d\d?)[-/ .]+(?P<third>\d\d?)(?:[^\d:]|$)"
+# Matches all of "5-Mar-65", "Nov 17, 65 -03" and "Tue Nov 17 10:30:00 65". Its groups are the day and the year.
+_SHORT_NAMED_DATE = r"^\D*(\d\d?)[^\d:]+(?:\d+:[\d:.]+ +)?(\d\d?)(?:[^\d:].*)?$"
+# Matches "05.03.1990-" of "05.03.1990-03". After an ISO date, PostgreSQL needs a space before a negative offset.
+_BEFORE_OFFSET = r"^(\D*\d\d?\.\d\d?\.\d+\.?)-"
 _FIRST_YEAR_OF_1900S = 70  # PostgreSQL reads a two-digit year as 1970 to 2069.
 _ORDER_NAMES = {"MDY": "month first", "DMY": "day first", "YMD": "year first"}
 _STATE_THE_ORDER = "to choose the order, convert them with pd.to_datetime(..., format=...) before inserting"
@@ -37,6 +46,20 @@ def read_dates(
     """
     if _find_first(texts, r"^\D*\d\d?\D") is None:  # as in a column of ISO dates
         return texts, []
+    # A date with a month's name is sent as written: the numbers of "Mar 15 05 -03" are a day, a year and an offset.
+    has_month_name = pc.match_substring_regex(texts, _MONTH_NAME)
+    numeric, warnings = _order_numeric_dates(pc.if_else(has_month_name, "", texts), server_order, locate)
+    rewritten = pc.if_else(has_month_name, texts, numeric)
+    if pc.any(has_month_name).as_py():
+        numeric = pc.if_else(has_month_name, _reduce_to_short_year(texts, server_order), numeric)
+    warnings.append(_describe_future_date(texts, numeric, server_order))
+    return rewritten, [warning for warning in warnings if warning]
+
+
+def _order_numeric_dates(
+    texts: pa.ChunkedArray, server_order: str, locate: Callable[[int], str]
+) -> tuple[pa.ChunkedArray, list[str | None]]:
+    """Rewrite dates that have no month's name, and return them with the warnings about their order."""
     rewritten = _rewrite_dotted_dates(texts, server_order, locate)
     if _is_readable_only_day_first(texts, rewritten, server_order):
         rewritten = _rewrite(texts, "DMY", server_order, _ANY_SEPARATOR, _ANY_YEAR)
@@ -46,14 +69,16 @@ def read_dates(
             _describe_guessed_order(texts, _DOT, _choose_dotted_year(server_order)),
             describe_ambiguous_dates(rewritten, server_order, dotted_are_rewritten=True),
         ]
-    warnings.append(_describe_future_date(texts, rewritten, server_order))
-    return rewritten, [warning for warning in warnings if warning]
+    return rewritten, warnings
 
 
 def _build_pattern(first: str, second: str, year: str, separator: str = _DOT) -> str:
-    """Build a pattern for "05.03.1990 10:30". Its groups are any prefix, the three numbers and the next character."""
-    end = r"\D" if separator == _DOT else r"[^\d:]"  # The last number of "Mar 5 90 10:30" is no year.
-    return rf"^(\D*)({first}){separator}({second}){separator}({year})({end}|$)"
+    """Build a pattern for "05.03.1990 10:30". Its groups are any prefix, the three numbers and the next character.
+
+    The final dot of "05.03.1990." is in no group, because PostgreSQL refuses it after an ISO date.
+    """
+    end = r"\D" if separator == _DOT else r"[^\d:]"  # A number before a colon is an hour.
+    return rf"^(\D*)({first}){separator}({second}){separator}({year})\.?({end}|$)"
 
 
 def _find_first(texts: pa.ChunkedArray, pattern: str) -> int | None:
@@ -73,6 +98,7 @@ def _rewrite_dotted_dates(texts: pa.ChunkedArray, server_order: str, locate: Cal
     year = _choose_dotted_year(server_order)
     if _find_first(texts, _build_pattern(_DAY, _DAY, year)) is None:
         return texts
+    texts = pc.replace_substring_regex(texts, _BEFORE_OFFSET, r"\1 -")
     if (month_first := _find_first(texts, _build_pattern(_MONTH, _DAY_AFTER_12, year))) is None:
         return _rewrite(texts, "DMY", server_order, _DOT, year)
     if (day_first := _find_first(texts, _build_pattern(_DAY_AFTER_12, _MONTH, year))) is None:
@@ -151,16 +177,21 @@ def describe_ambiguous_dates(texts: pa.ChunkedArray, server_order: str, *, dotte
     return f"dates such as {date!r:.60} were read {order}, because DateStyle is {server_order}; {_STATE_THE_ORDER}"
 
 
-def _describe_future_date(texts: pa.ChunkedArray, rewritten: pa.ChunkedArray, server_order: str) -> str | None:
-    """Return a warning if the server reads a two-digit year of `rewritten` as a date after today."""
-    is_short = pc.match_substring_regex(rewritten, _SHORT_DATE)
+def _reduce_to_short_year(texts: pa.ChunkedArray, server_order: str) -> pa.ChunkedArray:
+    """Turn "Nov 17, 65" into "0.0.65", a numeric date that has only the year. Under YMD, the year comes first."""
+    return pc.replace_substring_regex(texts, _SHORT_NAMED_DATE, r"\1.0.0" if server_order == "YMD" else r"0.0.\2")
+
+
+def _describe_future_date(texts: pa.ChunkedArray, numeric: pa.ChunkedArray, server_order: str) -> str | None:
+    """Return a warning if a date with a two-digit year is after today. `numeric` has `texts` in the server's order."""
+    is_bc = pc.match_substring_regex(texts, "(?i)bc")  # "5.3.65 BC" is in the year 65.
+    is_short = pc.and_not(pc.match_substring_regex(numeric, _SHORT_DATE), is_bc)
     if not pc.any(is_short).as_py():
         return None
-    fields = pc.extract_regex(rewritten.filter(is_short), _SHORT_DATE).flatten()
-    has_month_name = pc.equal(fields[1], "").to_numpy()
-    by_letter = dict(zip(server_order, (pc.utf8_lpad(field, 1, "0").cast(pa.int32()) for field in fields), strict=True))
+    fields = pc.extract_regex(numeric.filter(is_short), _SHORT_DATE).flatten()
+    by_letter = dict(zip(server_order, (field.cast(pa.int32()) for field in fields), strict=True))
     year, month, day = (by_letter[letter].to_numpy() for letter in "YMD")
-    yymmdd = 10_000 * year + np.where(has_month_name, 0, 100 * month + day)
+    yymmdd = 10_000 * year + 100 * month + day
     is_future = (year < _FIRST_YEAR_OF_1900S) & (yymmdd > int(f"{dt.date.today():%y%m%d}"))
     if not is_future.any():
         return None
