@@ -27,6 +27,7 @@ from psycopg.types.json import Json, Jsonb
 
 from labkit._internal.progress import log_notice
 from labkit.clusters.date_order import describe_ambiguous_dates, read_dates
+from labkit.clusters.serial_columns import describe_lagging_sequence
 from labkit.clusters.sql import Connection
 from labkit.errors import BadInput, ClusterError
 
@@ -37,6 +38,7 @@ _ENCODING_ERRORS = (ValueError, TypeError, ArithmeticError, RecursionError, NotI
 _COLUMNS = """SELECT attname::text, atttypid, atttypmod FROM pg_attribute
 WHERE attrelid = %s::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 _TYPE = "SELECT typname::text, typbasetype, typtypmod, typelem, typrelid FROM pg_type WHERE oid = %s"
+_INTEGER_TYPES = ("int2", "int4", "int8")
 _FLOAT_TYPES = ("float4", "float8")
 _DATE_TYPES = ("date", "timestamp", "timestamptz")
 _DATE_RANGE_TYPES = ("daterange", "tsrange", "tstzrange", "datemultirange", "tsmultirange", "tstzmultirange")
@@ -98,6 +100,7 @@ def insert_frame(connection: Connection, table: str, rows: pd.DataFrame, node: s
         if expanded := {name: object for name, dtype in rows.dtypes.items() if isinstance(dtype, compact)}:
             rows = rows.astype(expanded)
         dates, warnings = _encode_date_columns(connection, rows, types)
+        connection.add_notice_handler(functools.partial(_report_unreplicated_commit, node=node, table=table))
         with connection.cursor().copy(statement) as copy:
             for start in range(0, len(rows), _CHUNK_ROWS):
                 copy.write(_encode_chunk(rows, start, types, dates, Transformer(connection)))
@@ -110,8 +113,23 @@ def insert_frame(connection: Connection, table: str, rows: pd.DataFrame, node: s
                 reason = f"{_locate(rows, int(context[1]) - 1, context[2] or error.diag.column_name)}: {reason}"
             reason = f"nothing was inserted: {reason}"
         raise ClusterError(reason, node=node) from error
+    for name, column in rows.items():
+        is_integer = types[str(name)].name in _INTEGER_TYPES
+        if is_integer and (lag := describe_lagging_sequence(connection, quoted_table, column)):
+            warnings.append(f"column {name}: {lag}")
     for warning in warnings:
         log_notice("%s: %s, %s", node, table, warning)
+
+
+def _report_unreplicated_commit(notice: psycopg.errors.Diagnostic, node: str, table: str) -> None:
+    """Warn if `notice` is the server's warning that the wait for synchronous replication was cancelled."""
+    if notice.source_function == "SyncRepWaitForLSN":  # The notice's text depends on lc_messages.
+        log_notice(
+            "%s: the rows are stored in %s, so do not insert them again. The wait for a synchronous replica was "
+            "cancelled: the transaction has committed locally, but might not have been replicated",
+            node,
+            table,
+        )
 
 
 def _find_column(header: Hashable, names: Collection[str]) -> str | None:
