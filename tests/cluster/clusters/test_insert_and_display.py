@@ -2,7 +2,12 @@
 
 import datetime as dt
 import enum
+import os
+import random
+import signal
+import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from zoneinfo import ZoneInfo
 
@@ -11,12 +16,15 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 from bs4 import BeautifulSoup
+from fixtures.date_texts import sample_date_text
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from psycopg.types.json import Jsonb
 
 import labkit
 from labkit._internal.full_text_frame import FullTextFrame
+from labkit.clusters.bulk_insert import insert_frame
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, LabkitError
 
 pytestmark = pytest.mark.xdist_group("insert_and_display")
@@ -244,6 +252,59 @@ def date_order(node, request):
     node.sql("ALTER ROLE CURRENT_USER RESET DateStyle")
 
 
+READ_TIME = """CREATE FUNCTION pg_temp.read_time(written text, date_order text) RETURNS timestamptz AS $$
+BEGIN
+    PERFORM set_config('DateStyle', date_order, true);
+    RETURN written::timestamptz;
+EXCEPTION WHEN data_exception THEN
+    RETURN NULL;
+END $$ LANGUAGE plpgsql"""
+
+
+def read_on_server(node, texts, orders):
+    """Return each text's timestamptz, as ISO text, under its own DateStyle order; None if the server refuses it."""
+    with node.connect() as connection:
+        connection.execute(READ_TIME)
+        query = "SELECT pg_temp.read_time(t, o)::text FROM unnest(%s::text[], %s::text[]) AS given (t, o)"
+        return [time for (time,) in connection.execute(query, [texts, orders])]
+
+
+def choose_documented_order(date, server_order):
+    is_year_first = server_order == "YMD" and date.has_short_year
+    return server_order if is_year_first else date.dotted_order or server_order
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("LABKIT_DATE_SEEDS", "1"))))
+def test_date_that_the_server_accepts_keeps_its_value_unless_it_is_dotted(node, date_order, seed):
+    rng = random.Random(seed)
+    dates = [sample_date_text(rng) for _ in range(4000)]
+    texts, orders = [date.text for date in dates], [choose_documented_order(date, date_order) for date in dates]
+    times = read_on_server(node, texts, orders)
+    expected = {text: time for text, time in zip(texts, times, strict=True) if time}
+    assert len(expected) > 1000
+    alone = list(expected)[:150]  # In a long column, one month-first date keeps the others from being read day first.
+    stored_alone = round_trip(node, [("timestamptz", pd.Series([text])) for text in alone], "::text")
+    assert dict(zip(alone, stored_alone, strict=True)) == {text: [expected[text]] for text in alone}
+    for dotted_order in ("DMY", "MDY"):
+        column = [date.text for date in dates if date.text in expected and date.dotted_order in (None, dotted_order)]
+        (stored,) = round_trip(node, [("timestamptz", pd.Series(column))], "::text")
+        assert dict(zip(column, stored, strict=True)) == {text: expected[text] for text in column}
+
+
+@pytest.mark.usefixtures("date_order")
+def test_date_may_end_with_a_dot(node, caplog):
+    texts = ["17.11.1985.", "17.11.85.", "17. 11. 1985.", "11.17.1985."]
+    columns = [("timestamp", pd.Series([text, f"{text} 10:30"])) for text in texts]
+    assert round_trip(node, columns, "::text") == [["1985-11-17 00:00:00", "1985-11-17 10:30:00"]] * len(texts)
+    assert not caplog.records
+
+
+def test_date_with_a_month_name_has_no_part_in_the_order_of_its_column(node, caplog):
+    texts = pd.Series(["17/11/1985", "Mar 15 05 -03", "Mar 05 15 0905", "\tMar 5 03 -04"])
+    assert round_trip(node, [("date", texts)], "::text") == [["1985-11-17", "2005-03-15", "2015-03-05", "2003-03-05"]]
+    assert not caplog.records
+
+
 @pytest.mark.usefixtures("date_order")
 def test_every_dotted_date_of_a_year_is_read_in_the_order_of_its_column(node, caplog):
     days = list(pd.date_range("1992-01-01", "1992-12-31").date)
@@ -271,6 +332,7 @@ def test_ambiguous_dotted_dates_are_read_day_first(node, dtype):
         ("timestamp(0)", "05.03.70 9:07", dt.datetime(1970, 3, 5, 9, 7)),
         ("timestamp", "5.3.1990, 09:07:01.5", dt.datetime(1990, 3, 5, 9, 7, 1, 500_000)),
         ("timestamptz", "05.03.1990T09:07+03", dt.datetime(1990, 3, 5, 6, 7, tzinfo=dt.UTC)),
+        ("timestamptz", "05.03.1990-03", dt.datetime(1990, 3, 5, 3, tzinfo=dt.UTC)),
         ("text", "05.03.1990", "05.03.1990"),
     ]
     columns = [(sql_type, pd.Series([None, text], dtype=dtype)) for sql_type, text, _ in cases]
@@ -346,7 +408,13 @@ def test_slashed_dates_in_both_orders_are_refused(node):
         round_trip(node, [("date", pd.Series(["05/13/1990", "17/11/1985"]))])
 
 
-@pytest.mark.parametrize("form", ["{0:%d.%m.%y}", "{0:%d/%m/%y} 10:30", "{0:%m/%d/%y}", "{0:%d-%b-%y}"])
+@pytest.mark.parametrize(
+    "form",
+    [
+        *("{0:%d.%m.%y}", "{0:%d/%m/%y} 10:30", "{0:%m/%d/%y}", "{0:%d-%b-%y}", "{0:%d%b%y}"),
+        *("{0:%b %d, %y}", "{0:%A, %B %d %y} -03", "{0:%a %b %d 10:30:00 %y}"),
+    ],
+)
 def test_two_digit_year_warns_only_if_it_is_in_the_future(node, form, caplog):
     past = [dt.date(1970, 11, 17), dt.date(2005, 11, 17), dt.date.today() - dt.timedelta(days=1)]
     assert round_trip(node, [("date", pd.Series(map(form.format, past)))]) == [past]
@@ -361,11 +429,12 @@ def test_dates_with_only_one_reading_cause_no_warning(node, caplog):
     columns = [
         ("date", pd.Series(["05/03/1990", "05/13/1990"])),
         ("date", pd.Series(["03/3/1990", "Mar 5 07 10:30"])),
+        ("date", pd.Series(["Nov 17, 65 BC", "17.11.65 BC"])),
         ("date", pd.to_datetime(pd.Series(["05/03/1990"] * 2), format="%d/%m/%Y")),
         ("text", pd.Series(["05/03/1990"] * 2)),
     ]
     stored = [column[0] for column in round_trip(node, columns, "::text")]
-    assert stored == ["1990-05-03", "1990-03-03", "1990-03-05", "05/03/1990"]
+    assert stored == ["1990-05-03", "1990-03-03", "0065-11-17 BC", "1990-03-05", "05/03/1990"]
     assert not caplog.records
 
 
@@ -389,3 +458,64 @@ def test_index_with_a_similar_name_is_left_out_with_a_warning(node, caplog):
     node.insert("numbered", rows.reset_index())
     assert node.sql("TABLE numbered").id.tolist() == [1, 7]
     assert caplog.text.count("reset_index()") == 1
+
+
+@pytest.mark.parametrize(
+    ("definition", "ids", "next_id"),
+    [
+        ("serial", [1, 3, 2], 4),
+        ("bigserial", ["10", "9"], 11),
+        ("int GENERATED ALWAYS AS IDENTITY", [1.0], 2),
+        ("int GENERATED BY DEFAULT AS IDENTITY (INCREMENT -1)", [-1, -2], -3),
+    ],
+)
+def test_explicit_ids_warn_with_the_statement_that_advances_the_sequence(node, caplog, definition, ids, next_id):
+    table = '"Ann\'s 100%"'
+    node.sql(f'DROP TABLE IF EXISTS {table}; CREATE TABLE {table} ("Id %" {definition} PRIMARY KEY, age int)')
+    node.insert(table, pd.DataFrame({"Id %": ids, "age": 1}))
+    (warning,) = caplog.messages
+    assert node.sql("SELECT last_value FROM pg_sequences WHERE sequencename LIKE 'Ann%'").last_value.isna().all()
+    node.sql(warning[warning.index("SELECT") :])
+    assert node.sql(f"INSERT INTO {table} DEFAULT VALUES RETURNING *").iloc[0, 0] == next_id
+
+
+def test_ids_that_the_sequence_will_not_generate_cause_no_warning(node, caplog):
+    node.sql("CREATE TABLE odd (id int GENERATED BY DEFAULT AS IDENTITY (START 11 INCREMENT 2), age int)")
+    for rows in ({"age": [11]}, {"id": [9, 11, 14]}, {"id": []}):
+        node.insert("odd", pd.DataFrame(rows))
+    assert not caplog.records
+
+
+def test_unreadable_sequence_and_notices_of_triggers_are_skipped(node, caplog):
+    node.sql("""
+        CREATE TABLE guarded (id serial); REVOKE ALL ON SEQUENCE guarded_id_seq FROM labkit_app;
+        CREATE FUNCTION complain() RETURNS trigger AS $$ BEGIN RAISE WARNING 'no'; RETURN NEW; END $$ LANGUAGE plpgsql;
+        CREATE TRIGGER complain BEFORE INSERT ON guarded FOR EACH ROW EXECUTE FUNCTION complain()""")
+    with node.connect("app") as connection:
+        insert_frame(connection, "guarded", pd.DataFrame({"id": [1]}), node.name)
+    assert node.sql("TABLE guarded").id.tolist() == [1]
+    assert not caplog.records
+
+
+def test_interrupted_wait_for_a_replica_says_that_the_rows_are_stored(node, caplog):
+    def interrupt_waiting_commit():
+        waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+        wait_until(lambda: len(node.sql(waiting)), 30, "the commit to wait")
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+    node.sql("CREATE TABLE notes (id int)")
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        node.sql("ALTER SYSTEM SET synchronous_standby_names = 'absent'; SELECT pg_reload_conf()")
+        wait_until(lambda: node.sql("SHOW synchronous_standby_names").iloc[0, 0], 30, "the reload")
+        node.sql("CHECKPOINT")  # Commits wait only after the checkpointer has seen the setting.
+        with ThreadPoolExecutor() as pool:
+            pool.submit(interrupt_waiting_commit)
+            with pytest.raises(KeyboardInterrupt):
+                node.insert("notes", pd.DataFrame({"id": range(5)}))
+    finally:
+        signal.signal(signal.SIGINT, previous_handler)
+        node.sql("ALTER SYSTEM RESET synchronous_standby_names; SELECT pg_reload_conf()")
+    (warning,) = caplog.messages
+    assert all(part in warning for part in ("notes", "stored", "committed"))
+    assert len(node.sql("TABLE notes")) == 5
