@@ -210,6 +210,10 @@ class Node(UserFacing):
         first. PostgreSQL's DateStyle decides 05/03/1990, but a column that it would refuse, as with 17/11/1985, is read
         day first. A two-digit year means 1970 to 2069. There is a warning if a column fits both orders, or if a
         two-digit year is in the future. To state the order, convert the column with `pd.to_datetime(..., format=...)`.
+        A date with a month's name is sent as written.
+
+        Values for a serial or identity column do not advance its sequence; a warning gives the statement that does. If
+        you interrupt the wait for a synchronous replica, the rows are already stored, and a warning says so.
 
         Raises BadInput for an unknown column, dotted dates in both orders or a value that cannot be sent, and
         ClusterError if the server rejects a value. The message names the row and the column.
