@@ -54,8 +54,10 @@ def explain_failure(role: str, error: LabkitError, routes: Mapping[str, Route]) 
     if isinstance(error, Rejected):
         lines = [error.reason, f"sent: {error.response.request_excerpt}"]
     if route := routes.get(role):
-        path = re.sub(r"{\w+}$", "{id}", route.path) if role == "get" else route.path  # as get_path needs it
-        lines.append(f"the OpenAPI document expects {route.method} {route.base_path}{path}")
+        path = route.base_path + route.path
+        lines.append(f"the OpenAPI document expects {route.method} {path}")
+        if role == "get" and (example := re.sub(r"{\w+}", "{id}", path)) != path:
+            lines.append(f"  in get_path, the braces name a column of users_sql, as in {example}")
         for name, schema in route.fields.items():
             kind = schema.get("enum") or schema.get("format") or schema.get("type", "any")
             lines.append(f"  {name}: {kind}{', required' if name in route.schema.get('required', ()) else ''}")
