@@ -11,8 +11,6 @@ from urllib.parse import urlsplit
 from labkit._internal import paths
 from labkit._internal.progress import print_notice, wait_for_enter
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import stall_diagnosis
-from labkit.clusters.node import Node
 from labkit.clusters.providers.compose import saved_settings
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.system import containerization, external_commands
@@ -37,9 +35,6 @@ _RUN_ON_HOST = (
     "the command ran in labkit's container, which may not see your project's folder; "
     'in JupyterLab, set {} = "", and run the command on the host when the lab asks you to'
 )
-_ROLES_THAT_SKIP_REPLICAS = """
-SELECT FROM pg_db_role_setting, unnest(setconfig) AS setting
-WHERE setrole <> 0 AND setting ~* '^synchronous_commit=(local|off|false|no|0)$'"""
 
 
 class LabProject:
@@ -69,6 +64,7 @@ class LabProject:
         self._load_facts: dict[str, Any] = {}
         self._advised_users: int | None = None
         self._parameters: MutableMapping[str, Any] = {}
+        self._found_api: BackendApi | None = None
 
     def start_example(self) -> None:
         """Start the example afresh, unless the lab measures the user's project."""
@@ -118,7 +114,6 @@ class LabProject:
         """Restore the settings and CPU limits that an aborted run left, and find the parameters that are None."""
         saved_settings.restore_cpu_limits(stack)
         saved_settings.restore_replication_settings(stack)
-        check_commits_complete(stack.primary())  # before the trial registration
         self._parameters = parameters  # not a copy: the user may set move_reads_back after an error
         startup_s = rejected_requests.RESTART_DEADLINE_S if parameters.get("move_reads_back") else 0
         earlier_urls = backend_ports.list_client_urls(stack) if startup_s and not parameters.get("url") else []
@@ -132,6 +127,7 @@ class LabProject:
             stack, {**parameters, **absent}, startup_s, guess_login=bool(absent), earlier_urls=earlier_urls
         )
         print_notice(str(api))
+        self._found_api = api
         return api
 
     def label(self, step: str) -> str:
@@ -146,19 +142,6 @@ class LabProject:
         if not found or (run := read_run(found[-1])).state != "complete":
             raise RunNotFound(f"the load {step!r} has not run to its end", remedy=make_text_remedy("run its cell"))
         return run
-
-
-def check_commits_complete(primary: Node) -> None:
-    """Raise BadInput if a registration would hang, because synchronous_standby_names asks for missing replicas.
-
-    Only warn if some role's own synchronous_commit skips that wait, because the backend may use that role.
-    """
-    if cause := stall_diagnosis.diagnose_waiting_commits(primary):
-        with primary.own_session() as connection:
-            may_skip_wait = connection.execute(_ROLES_THAT_SKIP_REPLICAS).rowcount > 0
-        if not may_skip_wait:
-            raise BadInput(f"{primary.name}: {cause.reason}", remedy=cause.remedies)
-        print_notice(f"Warning: {cause}")
 
 
 def run_command(parameter: str, command: str) -> None:

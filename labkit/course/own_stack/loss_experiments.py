@@ -20,13 +20,14 @@ from labkit.clusters.providers.compose.project import find_mount
 from labkit.clusters.providers.compose.replication import get_control
 from labkit.course import kill_finding
 from labkit.course.own_stack import failover_evidence
+from labkit.course.own_stack.discovery.trial_commits import TrialCommits
 from labkit.course.own_stack.failed_requests import FIX_REQUESTS
-from labkit.course.own_stack.lab_project import MODES, check_commits_complete, get_primary_name
+from labkit.course.own_stack.lab_project import MODES, get_primary_name
 from labkit.course.own_stack.planned_kill import PlannedKill, describe_disconnections, show_result
 from labkit.course.own_stack.read_loads import ReadLoads
 from labkit.course.provenance.opened_runs import mark_runs_shown
 from labkit.course.sync_rep_waits import shows_no_waiting_commit
-from labkit.errors import BadInput, ClusterError, Declined, RunNotFound, WaitTimeout
+from labkit.errors import BadInput, ClusterError, Declined, LabkitError, RunNotFound, WaitTimeout
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.load_tests import load_test
 from labkit.kit.row_audit import audit
@@ -122,11 +123,11 @@ class LossExperiments(ReadLoads):
     @contextlib.contextmanager
     def _keep_settings(self, stack: ComposeCluster, mode: str) -> Iterator[Node]:
         """Prepare the backend for writes, and yield the primary. Then restore the replication settings."""
+        if mode == "keep":  # before the move, after which the backend may need time to start
+            self._check_commits_complete(stack.primary())
         self._move_reads_back()
         old = stack.primary()
-        if mode == "keep":
-            check_commits_complete(old)
-        else:
+        if mode != "keep":
             saved_settings.save_replication_settings(stack)
         try:
             yield old
@@ -137,6 +138,14 @@ class LossExperiments(ReadLoads):
         finally:
             if not saved_settings.restore_replication_settings(stack) and not self._is_example:
                 print_notice(_SETTINGS_PENDING)
+
+    def _check_commits_complete(self, primary: Node) -> None:
+        """Warn if a synchronous replica is missing, and raise BadInput if a trial registration then waits for it."""
+        trials, api = TrialCommits(primary), self._found_api
+        if trials.lacks_replicas and api:
+            with contextlib.suppress(LabkitError):  # The experiment explains any other failure.
+                trials.send(lambda: api.define_writes()[0].send())
+            trials.check()
 
     def _suggest_write_remedies(self, error: BadInput | WaitTimeout) -> tuple[Remedy, ...]:
         """Return the fixes for an experiment that failed while its primary was running."""

@@ -23,10 +23,10 @@ from labkit.analysis.summaries.html import render_inline_code
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.replica_lag import match_replication_rows
-from labkit.clusters.stall_diagnosis import diagnose_waiting_commits
 from labkit.course import lab_report
 from labkit.course.own_stack import second_backend
 from labkit.course.own_stack.discovery.backend_api import BackendApi
+from labkit.course.own_stack.discovery.trial_commits import warn_about_missing_replicas
 from labkit.course.own_stack.loss_experiments import check_streaming
 from labkit.course.own_stack.quota_loads import QuotaLoads
 from labkit.course.own_stack.read_comparison import ReadComparison, describe_node_cpu, describe_quota_comparison
@@ -89,8 +89,7 @@ class StackLab(QuotaLoads, SavedNotebookSupport):
             raise Declined("the stack has no replica yet, and the next steps need one", remedy=remedy)
         check_streaming(stack)
         self._warn_about_failover(stack)
-        if cause := diagnose_waiting_commits(stack.primary()):
-            print_notice(f"Warning: {cause}")
+        warn_about_missing_replicas(stack.primary())
 
     @staticmethod
     def index_by_node(stack: Cluster, rows: pd.DataFrame) -> pd.DataFrame:

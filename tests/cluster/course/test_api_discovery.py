@@ -3,6 +3,7 @@
 import contextlib
 import json
 import zlib
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
 from urllib.parse import urlencode, urlsplit
@@ -11,8 +12,10 @@ import psycopg
 import pytest
 
 import labkit
+from labkit.clusters import stall_diagnosis
+from labkit.clusters.waiting import wait_until
 from labkit.course.own_stack import lab_project
-from labkit.course.own_stack.discovery import backend_location, rejected_requests
+from labkit.course.own_stack.discovery import backend_location, rejected_requests, trial_commits
 from labkit.course.own_stack.discovery.api_discovery import find_api
 from labkit.course.own_stack.discovery.backend_api import API_PARAMETERS, BackendApi
 from labkit.course.own_stack.discovery.openapi import fetch_routes
@@ -298,7 +301,7 @@ def test_all_rejections_are_explained_at_once(servers, start):
         find_api(servers, given | {"register_json": {"nick": "Ann", "password": "hunter2"}})
     register, get, search = raised.value.problems
     assert all(word in register for word in ("Ann", "invalid data", "birthdate", "register_json"))
-    assert all(word in get for word in ("/u/1", "/api/v1/user/get/{id}", "get_path"))
+    assert all(word in get for word in ("/u/1", "/user/get/{user_id}", "/api/v1/user/get/{id}", "get_path"))
     assert all(word in search for word in ("q=Or", "second_name", "search_query"))
     assert "hunter2" not in register
 
@@ -444,3 +447,29 @@ def test_lab_waits_for_its_own_restart_and_announces_each_wait(servers, start, m
     assert "60 s" in notices.pop()
     assert wait_for_backend(api.define_reads)
     assert len(notices) == 1
+
+
+@pytest.mark.parametrize("step", ["start", "kill"])
+def test_missing_sync_replica_stops_the_lab_only_if_a_registration_waits(servers, start, step, monkeypatch, capsys):
+    monkeypatch.setattr(lab_project, "saved_settings", Mock())
+    monkeypatch.setattr(trial_commits, "GRACE_PERIOD_S", 0.1)
+    diagnose = partial(stall_diagnosis.diagnose_waiting_commits, deadline_s=0)
+    monkeypatch.setattr(trial_commits, "diagnose_waiting_commits", diagnose)
+    primary, given = servers.primary(), start(backend := Backend())
+    lab = labkit.StackLab("mine", None, "keep", allow_undo=False, example="")
+    waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    backend.connection.execute("SET synchronous_commit = local")
+    steps = {"start": partial(lab._find_api, servers, given), "kill": partial(lab._check_commits_complete, primary)}
+    try:
+        primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'absent'; SELECT pg_reload_conf()")
+        wait_until(lambda: diagnose(primary), 30, "the reload")
+        steps["start"]()
+        steps[step]()
+        assert "absent" in capsys.readouterr().out
+        backend.connection.execute("SET synchronous_commit = on")
+        with pytest.raises(labkit.BadInput, match=f"absent.*{backend.connection.info.backend_pid}"):
+            steps[step]()
+        assert list(primary.sql(waiting).pid) == [backend.connection.info.backend_pid]
+    finally:
+        primary.sql("ALTER SYSTEM RESET synchronous_standby_names; SELECT pg_reload_conf()")
+        wait_until(lambda: primary.sql(waiting).empty, 30, "the end of the wait")

@@ -8,8 +8,7 @@ from fixtures.api_server import serve_api
 
 import labkit
 from labkit.clusters.waiting import wait_until
-from labkit.course.own_stack.lab_project import check_commits_complete
-from labkit.errors import BadInput, Declined, LoadError, WaitTimeout
+from labkit.errors import Declined, LoadError, WaitTimeout
 from labkit.kit import http_api
 
 pytestmark = pytest.mark.usefixtures("lab_data")
@@ -20,7 +19,6 @@ SHORT = {"vus": 1, "duration_s": 0.5, "warmup_s": 0}
 @pytest.fixture(scope="module")
 def servers():
     with labkit.cluster(replicas=1) as cluster:
-        cluster.primary().sql("CREATE ROLE backend")
         yield cluster
 
 
@@ -81,12 +79,3 @@ def test_reads_and_local_commits_get_no_warning(misnamed, capsys):
     misnamed.primary().configure({"synchronous_commit": "local"})
     labkit.load_test(misnamed, "insert", **SHORT)
     assert "synchronous_standby_names" not in capsys.readouterr().out
-
-
-def test_lab_4_stops_unless_the_backends_role_may_skip_the_wait(misnamed, capsys):
-    primary = misnamed.primary()
-    with pytest.raises(BadInput, match=CAUSE):
-        check_commits_complete(primary)
-    primary.sql("SET synchronous_commit = local; ALTER ROLE backend SET synchronous_commit = local")
-    check_commits_complete(primary)
-    assert re.search(CAUSE, capsys.readouterr().out)

@@ -46,6 +46,7 @@ def find_api(
         if api.openapi_path and not discovery.routes:
             raise BadInput(NO_DOCUMENT)
         find_registration(discovery)
+        discovery.trial_commits.check()
         find_search(discovery, find_session(discovery))
     if problems := _list_problems(discovery):
         raise BadInput(problems)

@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import json
 from collections.abc import Iterable
+from functools import partial
 from typing import Any, NamedTuple
 
 from labkit.clusters import sql
@@ -126,7 +127,8 @@ def _register(discovery: Discovery, session: HttpApi) -> _Registration:
     count_sql = f"SELECT count(*) FROM {discovery.table.name}"
     for _ in range(_REGISTER_ATTEMPTS):
         count, number = connection.execute(count_sql).fetchone(), b"%d" % choose_first_unique_number()
-        if (response := send_once(session.origin, template, number=number)).ok:
+        response = discovery.trial_commits.send(partial(send_once, session.origin, template, number=number))
+        if response.ok:
             return _Registration(as_json.render([0], [number])[0] if as_json else b"{}", response)
         if connection.execute(count_sql).fetchone() == count:
             raise Rejected(f"register gets status {response.status}: {response.excerpt}", response)

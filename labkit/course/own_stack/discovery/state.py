@@ -11,6 +11,7 @@ from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.course.own_stack.discovery.backend_api import BackendApi
 from labkit.course.own_stack.discovery.openapi import Route
+from labkit.course.own_stack.discovery.trial_commits import TrialCommits
 from labkit.course.own_stack.discovery.user_table import find_user_table
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.kit.http_api import list_json_fields
@@ -21,6 +22,7 @@ class Discovery:
 
     def __init__(self, primary: Node, connection: sql.Connection, api: BackendApi) -> None:
         self.primary, self.connection, self.api = primary, connection, api
+        self.trial_commits = TrialCommits(primary)
         self.routes: dict[str, Route] = {}
         self.failures: dict[str, LabkitError] = {}
         self.key_problems: list[str] = []
