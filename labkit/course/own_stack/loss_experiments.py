@@ -52,6 +52,10 @@ _SETTINGS_PENDING = (
 _NO_COMMIT_AT_RISK = (
     "With {modes}, no commit was seen at risk (waiting in `SyncRep`) before the kill, so losing no row proves nothing."
 )
+_LOST_WITHOUT_WAITING = (
+    "With {modes}, no commit was seen waiting in `SyncRep` before the kill. Synchronous replication does not protect "
+    "the commits of a session that sets `synchronous_commit` to `local` or `off`."
+)
 NO_LOSS_WARNING = "**Warning: the homework needs an experiment that loses rows.**"
 
 
@@ -269,9 +273,9 @@ class LossExperiments(ReadLoads):
 
 
 def _describe_isolated_commits(runs: Mapping[str, Run]) -> list[str]:
-    """Say what each mode's commits did after the last disconnection, and name the kills that risked no commit."""
-    untested = [f"`{mode}`" for mode, run in runs.items() if _risked_no_commit(run, mode)]
-    if untested:  # "Synchronous commits stopped" would contradict the sentence on these modes.
+    """Say what each mode's commits did after the last disconnection, and name the kills at which none waited."""
+    has_lost = {f"`{mode}`": _has_lost_rows(run) for mode, run in runs.items() if _had_no_waiting_commit(run, mode)}
+    if has_lost:  # "Synchronous commits stopped" would contradict the sentence on these modes.
         runs = {mode: run for mode, run in runs.items() if mode == "async"}
     clauses = [
         f"{'asynchronous' if mode == 'async' else 'synchronous'} commits {verdict}"
@@ -279,16 +283,28 @@ def _describe_isolated_commits(runs: Mapping[str, Run]) -> list[str]:
         if (verdict := kill_finding.judge_isolated_commits(run, mode))
     ]
     sentences = [f"Without a replica, {', and '.join(dict.fromkeys(clauses))}."] if clauses else []
-    if untested:
+    return sentences + _explain_missing_waits(has_lost)
+
+
+def _explain_missing_waits(has_lost: Mapping[str, bool]) -> list[str]:
+    """Say what a synchronous kill without a waiting commit shows, which depends on whether that mode lost rows."""
+    sentences = []
+    if untested := [mode for mode, lost in has_lost.items() if not lost]:
         sentences.append(_NO_COMMIT_AT_RISK.format(modes=join_with_and(untested)))
+    if unprotected := [mode for mode, lost in has_lost.items() if lost]:
+        sentences.append(_LOST_WITHOUT_WAITING.format(modes=join_with_and(unprotected)))
     return sentences
 
 
-def _risked_no_commit(run: Run, mode: str) -> bool:
-    """Return whether a synchronous primary without replicas lost no row, and had no commit in SyncRep to lose."""
+def _had_no_waiting_commit(run: Run, mode: str) -> bool:
+    """Return whether a synchronous primary without replicas had no commit in SyncRep before the kill."""
     if mode in ("async", "keep") or not kill_finding.find_isolation_s(run):
         return False
-    return shows_no_waiting_commit(run) and not run.audits().query("leading")["lost"].any()
+    return shows_no_waiting_commit(run)
+
+
+def _has_lost_rows(run: Run) -> bool:
+    return bool(run.audits().query("leading")["lost"].any())
 
 
 def check_streaming(stack: ComposeCluster) -> None:

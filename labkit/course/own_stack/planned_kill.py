@@ -59,7 +59,8 @@ class PlannedKill:
     def wait_for_sync_rep(self) -> None:
         """Wait up to 15 s until pg_stat_activity shows a commit in the wait event SyncRep, and then one more second.
 
-        It returns without an error if none comes. If the primary's wait events cannot be read, it waits one second.
+        It returns without an error if none comes, and early after 4 MiB of WAL. If the primary's wait events cannot be
+        read, it waits one second.
         """
         wait_for_waiting_commit(self.primary)
 

@@ -100,9 +100,25 @@ def test_a_kill_without_a_waiting_commit_proves_nothing_if_the_waits_were_sample
     (sentence,) = _describe_isolated_commits({"ANY 1": run})
     assert "`ANY 1`, no commit was seen at risk" in sentence
     lost = 3  # as with a backend that sets synchronous_commit = off
-    assert "at risk" not in str(_describe_isolated_commits({"ANY 1": run}))
+    (sentence,) = _describe_isolated_commits({"ANY 1": run})
+    assert "at risk" not in sentence
+    assert "synchronous_commit" in sentence
     lost, run.record.not_measured = 0, {old.name: {"waits": "the sessions of other roles are missing"}}
     assert "at risk" not in str(_describe_isolated_commits({"ANY 1": run}))
+
+
+def test_the_kill_is_not_delayed_until_the_lag_would_stop_a_failover(monkeypatch):
+    pauses = []
+
+    def write_wal(seconds):
+        pauses.append(seconds)
+        primary.sql("SELECT pg_logical_emit_message(true, 'test', repeat('x', 3000000))")
+
+    monkeypatch.setattr(sync_rep_waits, "time", SimpleNamespace(monotonic=time.monotonic, sleep=write_wal))
+    with labkit.cluster(replicas=0) as cluster:
+        primary = cluster.primary()
+        sync_rep_waits.wait_for_waiting_commit(primary)
+    assert 2 <= len(pauses) <= 5  # 3 MB each, and a failover allows 16 MiB
 
 
 def test_the_kill_is_not_delayed_by_wait_events_that_cannot_be_read(monkeypatch):
