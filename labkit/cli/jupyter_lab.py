@@ -83,7 +83,8 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
     if _is_root():
         # Jupyter needs this flag to run as root. The PostgreSQL servers still run as an unprivileged user.
         options.append("--allow-root")
-    os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *options, *arguments[1 if requested_folder else 0 :]])
+    options += arguments[1 if requested_folder else 0 :]
+    os.execv(sys.executable, [sys.executable, "-P", "-m", "jupyterlab", *options])
 
 
 def populate_work_folder(work_folder: Path) -> int:

@@ -3,6 +3,9 @@
 Ordinary `multiprocessing` workers re-execute the script to find its functions and classes. The script then needs
 `if __name__ == "__main__":`, and cannot come from standard input. This pool instead pickles those functions and classes
 by value with each task, as joblib does.
+
+The processes start with `python -P`, because a user's `signal.py` in the current folder would replace the standard
+module. A worker then takes over its parent's `sys.path`, so it finds the user's modules as the parent does.
 """
 
 from __future__ import annotations
@@ -30,6 +33,17 @@ import cloudpickle  # noqa: E402
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_list_interpreter_flags: Callable[[], list[str]] = vars(util)["_args_from_interpreter_flags"]
+
+
+def start_resource_tracker() -> None:
+    """Start multiprocessing's resource tracker with `-P`, unless it runs. Call this before creating a shared lock."""
+    # The tracker's command line has no option. Another process that multiprocessing starts meanwhile is not harmed.
+    vars(util)["_args_from_interpreter_flags"] = lambda: [*_list_interpreter_flags(), "-P"]
+    try:
+        resource_tracker.ensure_running()
+    finally:
+        vars(util)["_args_from_interpreter_flags"] = _list_interpreter_flags
 
 
 class _SpawnWithoutMain(popen_spawn_posix.Popen):
@@ -56,8 +70,9 @@ class _SpawnWithoutMain(popen_spawn_posix.Popen):
         reading, writing = os.pipe()
         self.finalizer = util.Finalize(self, _close_descriptors, (self.sentinel, writing))
         try:
-            command = spawn.get_command_line(tracker_fd=tracker, pipe_handle=reading)
-            self.pid = util.spawnv_passfds(os.fsencode(command[0]), command, [*self._fds, tracker, reading, alive])
+            python, *arguments = spawn.get_command_line(tracker_fd=tracker, pipe_handle=reading)
+            command = [python, "-P", *arguments]
+            self.pid = util.spawnv_passfds(os.fsencode(python), command, [*self._fds, tracker, reading, alive])
         finally:
             _close_descriptors(reading, alive)
         with open(writing, "wb", closefd=False) as pipe:
@@ -86,6 +101,7 @@ class WorkerPool(ProcessPoolExecutor):
 
     def __init__(self, processes: int, initializer: Callable[..., object] | None = None, *arguments: object) -> None:
         open_files.raise_open_file_limit()
+        start_resource_tracker()
         super().__init__(processes, MULTIPROCESSING_CONTEXT, initializer, arguments)  # type: ignore[arg-type]
 
     def submit(self, function: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs) -> Future[R]:

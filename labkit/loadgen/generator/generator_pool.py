@@ -26,7 +26,7 @@ from psycopg import pq
 
 from labkit._internal import files, interrupts
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters.system.worker_pool import MULTIPROCESSING_CONTEXT, WorkerPool
+from labkit.clusters.system.worker_pool import MULTIPROCESSING_CONTEXT, WorkerPool, start_resource_tracker
 from labkit.errors import LoadError
 from labkit.loadgen.generator import local_worker
 from labkit.loadgen.generator.agreed_time import AgreedTime
@@ -122,6 +122,7 @@ class GeneratorPool:
         self._preloading: list[Future[None]] = []
         self._background_jobs: list[tuple[Future[Any], StoppableSpec]] = []
         self._initialised: list[tuple[Workload, bool]] = []
+        start_resource_tracker()
         self._barrier = MULTIPROCESSING_CONTEXT.Barrier(processes, local_worker.set_start_time)
         self._start_ns = MULTIPROCESSING_CONTEXT.Value("q")
         self._warmup_end = AgreedTime(MULTIPROCESSING_CONTEXT, processes)
