@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 from collections.abc import Iterator
 from contextvars import ContextVar
@@ -45,9 +46,19 @@ def docs_folder() -> Path:
 
 def resolve_in_project(path: Path) -> Path:
     """Resolve `path` against the project folder if it exists only there. Otherwise return it unchanged."""
-    if is_resolvable_from_cwd(path) and path.exists():
+    if is_resolvable_from_cwd(path) and exists(path):
         return path
-    return project_folder() / path if (project_folder() / path).exists() else path
+    return project_folder() / path if exists(project_folder() / path) else path
+
+
+def exists(path: Path) -> bool:
+    """Return whether `path` exists. Unlike `Path.exists`, accept a user's text that is too long for a file name."""
+    try:
+        return path.exists()
+    except OSError as error:
+        if error.errno != errno.ENAMETOOLONG:
+            raise
+        return False
 
 
 def is_resolvable_from_cwd(path: Path) -> bool:

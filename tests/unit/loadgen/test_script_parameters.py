@@ -104,3 +104,16 @@ def test_non_text_files_are_rejected_with_a_printable_message(tmp_path: Path) ->
     for name, reason in reasons.items():
         found = problems(workload=str(tmp_path / name), setup=str(tmp_path / name))
         assert [reason in problem and problem.isprintable() for problem in found] == [True, True], found
+
+
+def test_mix_may_be_longer_than_a_file_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    names = [f"query{number}.sql" for number in range(40)]
+    for name in names:
+        Path(name).write_text("SELECT 1;\n", encoding="utf-8")
+    ReadScaling.build({"workload": ",".join(names)})
+
+
+@pytest.mark.parametrize("parameter", ["workload", "setup"])
+def test_text_too_long_for_a_file_name_is_bad_input(script: str, parameter: str) -> None:
+    assert problems(**{"workload": script, "define": "low=5", parameter: "x" * 300})
