@@ -21,7 +21,8 @@ _NUMBER = r"(\d+(?:\.\d+)?)"
 # "max=1h1m2s", or "min=-512345ns" after a step of the clock
 _DURATION = re.compile(rf"{_STATISTIC}(-?)(?:(\d+)h)?(?:(\d+)m)?{_NUMBER}([mnu]?|[?\x80-\uffff]+)s")
 _UNIT_MS = {"": 1e3, "m": 1.0, "n": 1e-6}  # any other prefix means microseconds
-_USED = ("checks", "http_req_duration", "http_req_failed", "http_reqs", "iteration_duration", "iterations")
+_DROPPED = "dropped_iterations"
+_USED = ("checks", _DROPPED, "http_req_duration", "http_req_failed", "http_reqs", "iteration_duration", "iterations")
 _ROUNDING_WARNING = "k6 rounded the times in line %d to 10 ms, and any 0.00s is omitted: use --summary-time-unit ms"
 
 
@@ -62,7 +63,8 @@ def _split_into_summaries(text: str) -> list[list[_MetricLine]]:
             summaries.append(section)
         wrapped = [rest for rest in lines[number : number + 1] if re.match(_STATISTIC, rest)]
         section.append(_MetricLine(number, name, match["tags"], " ".join([match["values"], *wrapped])))
-    return summaries
+    # A report may quote the line of dropped iterations on its own.
+    return [summary for summary in summaries if any(line.name != _DROPPED for line in summary)]
 
 
 def _begins_next_summary(printed_name: str, name: str, section: list[_MetricLine]) -> bool:
@@ -95,6 +97,9 @@ def _list_missing_metrics(metrics: _Metrics) -> list[str]:
 def _parse_values(name: str, text: str) -> dict[str, float] | None:
     """Parse the text after a metric's name, converting times to milliseconds. Return None if it is malformed."""
     counts = re.sub(r"(?<=\d),(?=\d{3}\b(?!/))", "", text)  # a report's author may have added thousands separators
+    if name == _DROPPED:  # Only a warning uses this count, so an edited line is no reason to refuse the summary.
+        count = re.match(r"\d+", counts)
+        return {"count": float(count[0])} if count else {}
     if name in ("http_reqs", "iterations"):
         counter = re.match(rf"(\d+) {_NUMBER}/s", counts)
         return {"count": float(counter[1]), "rate": float(counter[2])} if counter else None

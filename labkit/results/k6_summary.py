@@ -19,6 +19,7 @@ from typing import Any
 from pydantic_core import from_json
 
 from labkit._internal.input_files import read_text
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput
 from labkit.results.k6_printed_summary import has_printed_metrics, parse_printed_summaries
@@ -81,8 +82,31 @@ def read_k6_summary(
 
 
 def read_k6_summaries(file: Path) -> list[GeneratorSummary]:
-    """Read every k6 summary in a file, such as a report that quotes several tests. Raises BadInput."""
-    return [_compute_totals(_K6Summary(file, metrics, ""), None) for metrics in _read_metrics(file)]
+    """Read every k6 summary in a file, such as a report that quotes several tests. Raises BadInput.
+
+    Log a warning for each test in which k6 dropped iterations.
+    """
+    summaries = [_K6Summary(file, metrics, "") for metrics in _read_metrics(file)]
+    totals = [_compute_totals(summary, None) for summary in summaries]
+    for number, summary in enumerate(summaries, 1):
+        if dropped := _count_dropped_iterations(summary):
+            name = f"{file} #{number}" if len(summaries) > 1 else str(file)
+            log.warning(describe_dropped_iterations(dropped, name))
+    return totals
+
+
+def describe_dropped_iterations(dropped: int, name: str) -> str:
+    """Return the warning that k6 never started some iterations of the test `name`."""
+    return f"k6 dropped {format_quantity(dropped, 'iteration')} in {name}: latency and errors exclude them"
+
+
+def _count_dropped_iterations(summary: _K6Summary) -> int:
+    """Return the count of `dropped_iterations`; 0 if it is absent or malformed, because no figure depends on it."""
+    try:
+        dropped = summary.metric("dropped_iterations")
+        return int(dropped.number("count")) if dropped else 0
+    except BadInput:
+        return 0
 
 
 def _compute_totals(summary: _K6Summary, measured_s: float | None, *, warn: bool = True) -> GeneratorSummary:

@@ -20,6 +20,7 @@ from labkit.errors import BadInput
 from labkit.experiments.imported import http_log_recordings, log_parsing
 from labkit.experiments.imported.log_parsing import ArrowColumnBuilder, LogColumns
 from labkit.experiments.imported.parsed_log import ParsedLog, sanitize_name
+from labkit.results.k6_summary import describe_dropped_iterations
 
 _REQUEST, _DROPPED, _CHECKS = "http_req_duration", "dropped_iterations", "checks"
 _REQUIRED_COLUMNS = ["metric_name", "timestamp", "metric_value"]
@@ -77,9 +78,7 @@ def read_k6_log(file: Path, text: TextIO, by: str = "", split: bool = True) -> P
     if failed_checks:
         log = log.with_warning(_describe_failed_checks(failed_checks, columns.name))
     if dropped:
-        log = log.with_warning(
-            f"k6 dropped {format_quantity(dropped, 'iteration')} in {columns.name}: latency and errors exclude them"
-        )
+        log = log.with_warning(describe_dropped_iterations(dropped, columns.name))
     if negative := int((latency_ns < 0).sum()):
         log = log.with_warning(
             f"k6 recorded a negative duration for {format_quantity(negative, 'request')} in {columns.name}, "

@@ -207,3 +207,18 @@ def test_import_command_shows_a_k6_summary_beside_a_run_and_the_reference_report
 def test_failed_checks_of_a_summary_are_shown(tmp_path: Path, write_summary: Callable[..., Path]) -> None:
     file = write_summary(tmp_path / "summary.json", METRICS | {"checks": {"passes": 2993, "fails": 7}})
     assert "7 k6 checks failed" in invoke("import", "k6", str(file)).stderr
+
+
+@pytest.mark.parametrize("write_summary", [write_summary_export, write_handle_summary, write_machine_readable])
+@pytest.mark.parametrize("count", [6000, 0, "many"])
+def test_dropped_iterations_of_a_summary_cause_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, write_summary: Callable[..., Path], count: object
+) -> None:
+    file = write_summary(tmp_path / "summary.json", METRICS | {"dropped_iterations": {"count": count, "rate": 1}})
+    assert k6_summary.read_k6_summaries(file)[0].requests == 3000
+    assert ["6,000 iterations" in message for message in caplog.messages] == ([True] if count == 6000 else [])
+
+
+@pytest.mark.parametrize("words", [["import", "k6"], ["import", "pgbench"], ["show"]], ids=" ".join)
+def test_argument_too_long_for_a_file_name_is_bad_input(words: list[str]) -> None:
+    assert invoke(*words, "x" * 300).exit_code == 2

@@ -90,6 +90,17 @@ def test_damaged_summary_is_refused_with_the_cause(file, text, cause):
         read_k6_summary(file)
 
 
+def test_dropped_iterations_are_named_for_their_own_summary(file, caplog):
+    line = "dropped_iterations...: {} 2.5/s\n"
+    old = OLD.replace("data_received", line.format(11) + "data_received")
+    without_checks = line.format("1,200") + OLD.partition("kB/s\n")[2]
+    full = FULL.replace("iteration_duration", line.format(33) + "iteration_duration")
+    edited = OLD.replace("data_received", line.format("some") + "data_received")
+    file.write_text(old + without_checks + OLD + full + edited + "As I said:\n" + line.format(11), "utf-8")
+    assert [found.requests for found in read_k6_summaries(file)] == [40] * 5
+    assert re.findall(r"dropped (\S+) .* #(\d)", caplog.text) == [("11", "1"), ("1,200", "2"), ("33", "4")]
+
+
 def test_times_in_seconds_cause_a_warning_and_are_never_zero(file, caplog):
     text = """
         http_req_duration...: avg=0.00s min=0.00s med=0.00s max=0.25s
