@@ -125,7 +125,8 @@ def _format_image(element: Any) -> str:
 def _format_link(element: Any, text: str) -> str:
     url = _quote_url(element)
     anchor = quote(element.get("id") or element.get("name", ""))
-    return (f'<a name="{anchor}"></a>' if anchor else "") + (f"[{' '.join(text.split())}]({url})" if url else text)
+    target = f'<a id="{anchor}" name="{anchor}"></a>' if anchor else ""  # JupyterLab removes `name`.
+    return target + (f"[{' '.join(text.split())}]({url})" if url else text)
 
 
 def _format_emphasis(element: Any, text: str) -> str:

@@ -13,6 +13,7 @@ from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_outp
 
 from labkit.analysis.report import pdf
 from labkit.course.hand_in.document import write_hand_in
+from labkit.course.hand_in.outputs import convert_html
 from labkit.course.lab_report import build_finding, build_finding_list
 
 each_text_format = pytest.mark.parametrize("output", [Path("report/README.md"), Path("report.html")], ids=str)
@@ -182,3 +183,8 @@ def test_a_pdf_has_links_to_its_notebooks_and_is_replaced_only_if_unedited():
         export("b.ipynb", "-o", output, exit_code=2)
         assert output.read_bytes() == edited
     assert own_page.read_text() == "Mine"
+
+
+@pytest.mark.parametrize("attribute", ["id", "name"])
+def test_own_anchor_has_an_id_for_jupyterlab_and_a_name(attribute):
+    assert convert_html(f'<p><a {attribute}="results"></a>Mine</p>', str) == '<a id="results" name="results"></a>Mine'
