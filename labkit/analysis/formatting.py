@@ -106,6 +106,7 @@ _ARM_LABELS = {
     names.multiprocess_arm_name(names.REPLICAS): "replicas, several processes",
 }
 """Arm name -> its label in tables, plots and sentences."""
+_ARMS_WITHOUT_ARTICLE = (names.ALL_NODES, names.API, names.replica_count_arm_name(1))
 
 
 def arm_label(arm: str) -> str:
@@ -121,8 +122,8 @@ def wrap_arm_label(arm: str, width: int) -> str:
 
 def format_arm_with_article(arm: str) -> str:
     """Return the label of an arm for use in a sentence, such as `the primary alone`."""
-    label = _ARM_LABELS.get(arm, "")
-    return f"the {label}" if label.startswith(("primary", "replicas")) else arm_label(arm)
+    takes_article = arm in _ARM_LABELS and arm not in _ARMS_WITHOUT_ARTICLE
+    return f"the {arm_label(arm)}" if takes_article else arm_label(arm)
 
 
 def format_row_interval(row: KeyFigure) -> str:

@@ -13,6 +13,7 @@ from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames import compared_loads, resources, search_hit_ratio
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.report.side_by_side_table import ERRORS, RESOURCE_METRICS
+from labkit.analysis.summaries import measures
 from labkit.analysis.summaries.paired_changes import METRIC_LABELS_AND_DIRECTIONS
 from labkit.errors import RunUnreadable
 from labkit.kit.measuring.notebook_runs import SERIES_NAMES
@@ -39,8 +40,7 @@ def _build_figure_record(row: KeyFigure, arm_names: tuple[str, str]) -> dict[str
     limits = (None, None, row.low, row.high) if compared else (row.low, row.high, None, None)
     numbers = (row.value, *limits[:2], row.before, row.change, *limits[2:])
     baseline, candidate = arm_names if compared else ("", "")
-    # Take the unit from the metric's label: "p99, ms" gives "ms". A label without a comma, "requests/s", is the unit.
-    texts = (row.label, row.measure, row.measure.rpartition(", ")[2], candidate, baseline)
+    texts = (row.label, row.measure, measures.get_unit(row.measure), candidate, baseline)
     finite = [number if number is not None and math.isfinite(number) else None for number in numbers]
     record = dict(zip((*TEXT_COLUMNS, *NUMBER_COLUMNS), (*texts, *finite), strict=True))
     return record | {"series": join_names(row.label, candidate)}

@@ -27,6 +27,7 @@ from labkit.analysis.formatting import capitalize_first, format_row_interval
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.summaries import measures
 from labkit.results.schema.answer import MAX_SHORT_LENGTH, BetterDirection, KeyFigure
 from labkit.results.store import Run
 
@@ -36,8 +37,8 @@ INCONCLUSIVE_GAIN = 0.3
 """A result is inconclusive if its confidence interval includes both zero and a gain this large (0.3 is 30 %)."""
 METRIC_LABELS_AND_DIRECTIONS: dict[str, tuple[str, BetterDirection]] = {
     "requests_per_s": ("requests/s", "more"),
-    "p50_ms": ("p50, ms", "less"),
-    "p99_ms": ("p99, ms", "less"),
+    "p50_ms": (measures.P50, "less"),
+    "p99_ms": (measures.P99, "less"),
 }
 
 

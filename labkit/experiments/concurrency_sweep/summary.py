@@ -22,7 +22,7 @@ from labkit.analysis.formatting import arm_label, format_arm_with_article
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.statistics import intervals, scalability_law
-from labkit.analysis.summaries import caveats, read_load_summary
+from labkit.analysis.summaries import caveats, measures, read_load_summary
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.concurrency_sweep import findings
 from labkit.results.schema import LoadBlock
@@ -181,7 +181,7 @@ def _build_peak_row(curve: _ThroughputCurve) -> KeyFigure:
 
 def _build_p99_at_max_users_row(curve: _ThroughputCurve) -> KeyFigure:
     label = f"{arm_label(curve.arm)}, {format_quantity(curve.max_users, 'user')}"
-    return KeyFigure(label=label, measure="p99, ms", value=curve.value_at(curve.max_users, "p99_ms"), better="less")
+    return KeyFigure(label=label, measure=measures.P99, value=curve.value_at(curve.max_users, "p99_ms"), better="less")
 
 
 def _build_latency_follow_ups(curve: _ThroughputCurve) -> list[FollowUp]:

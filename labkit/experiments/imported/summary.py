@@ -23,7 +23,7 @@ from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_
 from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.summaries import caveats, client_bound_throughput, paired_changes, read_load_summary
+from labkit.analysis.summaries import caveats, client_bound_throughput, measures, paired_changes, read_load_summary
 from labkit.analysis.summaries.caveats import LOG_WARNING_TAG
 from labkit.analysis.thresholds import measurements, parser
 from labkit.experiments.imported.findings import list_imported_blocks, list_unpaired_variants
@@ -32,7 +32,7 @@ from labkit.results.schema import ImportedBlock
 from labkit.results.schema.answer import Answer, BetterDirection, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
-_RATE, _MEAN, _P50, _P99 = "requests/s", "mean, ms", "p50, ms", "p99, ms"
+_RATE, _MEAN, _P50, _P99 = "requests/s", measures.MEAN, measures.P50, measures.P99
 _MIN_NAMED_VARIANTS = 3  # With two variants, there is only one change, and its row need not name the variant.
 _MEASURES: dict[str, tuple[str, BetterDirection]] = {
     "requests_per_s": (_RATE, "more"),

@@ -20,7 +20,7 @@ from labkit.analysis.frames.request_stats import is_api_load
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.utilisation_and_validity import omit_response_body
 from labkit.analysis.statistics import compare
-from labkit.analysis.summaries import caveats, latency_changes, paired_changes, read_load_summary
+from labkit.analysis.summaries import caveats, latency_changes, measures, paired_changes, read_load_summary
 from labkit.results.schema import SQLSTATE_DROPPED
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
@@ -74,7 +74,7 @@ def _summarize_single_target(run: Run) -> Answer:
         for metric, (measure, _) in paired_changes.METRIC_LABELS_AND_DIRECTIONS.items()
     ]
     if failovers_s := [outage.down_s for outage in find_outages(run) if outage.successor]:
-        rows.append(KeyFigure(label=load.workload, measure="failover outage, ms", value=1e3 * max(failovers_s)))
+        rows.append(KeyFigure(label=load.workload, measure=measures.FAILOVER_OUTAGE, value=1e3 * max(failovers_s)))
     return Answer(
         question=f"How does {load.workload} perform on {format_arm_with_article(load.arm)}?",
         says=says,

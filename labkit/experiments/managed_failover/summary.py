@@ -25,7 +25,7 @@ from labkit.analysis.frames.failover_trials import is_synchronous
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, get_manager_presets, tabulate_managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
-from labkit.analysis.summaries import caveats
+from labkit.analysis.summaries import caveats, measures
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.managed_failover import external_cluster_summary
 from labkit.experiments.managed_failover.findings import (
@@ -211,7 +211,7 @@ def _build_outage_row(row: Any) -> KeyFigure:
     remarks += [f"{row.losing} with lost rows"] if row.losing else []
     low = None if high is None else low
     label, remark = _format_arm_label(row), ", ".join(remarks)
-    return KeyFigure(label=label, measure="median outage, s", value=value, low=low, high=high, remark=remark)
+    return KeyFigure(label=label, measure=measures.MEDIAN_OUTAGE, value=value, low=low, high=high, remark=remark)
 
 
 def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:

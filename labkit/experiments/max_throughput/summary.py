@@ -19,7 +19,7 @@ from labkit.analysis.formatting import format_arm_with_article
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries import caveats
+from labkit.analysis.summaries import caveats, measures
 from labkit.experiments.max_throughput import findings
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
@@ -126,7 +126,7 @@ def _build_rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[Ke
     rate = float(trials["offered_per_s"].iloc[0])
     return [
         KeyFigure(label=label, measure="requests/s", value=rate, better="more", remark=_describe_pass_count(trials)),
-        KeyFigure(label=label, measure="p99, ms", value=finite_or_none(p99_ms), better="less"),
+        KeyFigure(label=label, measure=measures.P99, value=finite_or_none(p99_ms), better="less"),
     ]
 
 

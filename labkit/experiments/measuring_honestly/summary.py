@@ -16,6 +16,7 @@ from labkit.analysis import frames
 from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySideCharts, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import binomial_upper_quantile
+from labkit.analysis.summaries import measures
 from labkit.experiments.measuring_honestly import findings
 from labkit.results.checkers.arm_comparisons import CLOSED_LOOP, OPEN_LOOP
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
@@ -67,8 +68,8 @@ def summarize_run(run: Run) -> Answer:
         adds=adds,
         short=f"p99 of a stall: closed loop {p99[0]}, constant rate {p99[1]}",
         rows=(
-            _build_comparison_row("latency", "p99, ms", closed.p99_ms, open_load.p99_ms),
-            _build_comparison_row("service time", "p99, ms", closed.service_p99_ms, open_load.service_p99_ms),
+            _build_comparison_row("latency", measures.P99, closed.p99_ms, open_load.p99_ms),
+            _build_comparison_row("service time", measures.P99, closed.service_p99_ms, open_load.service_p99_ms),
             KeyFigure(label=slow_label, measure="requests", before=slow[0], value=slow[1]),
             KeyFigure(label="all", measure="requests", before=int(closed.requests), value=int(open_load.requests)),
             _build_comparison_row("stall", "ms", *stall_ms),

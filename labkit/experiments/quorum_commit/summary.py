@@ -22,7 +22,7 @@ from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, Chart, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import intervals
-from labkit.analysis.summaries import caveats, paired_changes
+from labkit.analysis.summaries import caveats, measures, paired_changes
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.quorum_commit import findings
@@ -31,7 +31,7 @@ from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE, Answer, FollowU
 from labkit.results.store import Run
 
 QUESTION = "What does it cost to wait for a replica?"
-_MEASURE = "commit p50, ms"
+_MEASURE = measures.COMMIT_P50
 _BENEFIT_FOLLOW_UP = FollowUp(
     question="What does waiting buy?",
     answer="The commit is on a second server, so it can survive a failover.",
@@ -56,7 +56,7 @@ def summarize_run(run: Run) -> Answer:
         adds=adds,
         short=short,
         setup=f"{format_quantity(len(latencies.columns), 'setting')}, {format_quantity(len(latencies), 'round')}",
-        rows=_select_summary_rows(rows),
+        rows=_select_summary_rows(run, rows),
         sides=("no waiting", "waiting") if waiting else ("", ""),
         doubts=(*few_rounds, *warn_about_unflushed_commits(run)),
         next=(_build_costliest_level_follow_up(run), *(_build_stopped_replica_follow_ups(run) or [_BENEFIT_FOLLOW_UP])),
@@ -66,7 +66,8 @@ def summarize_run(run: Run) -> Answer:
 
 def _compare_sync_settings_with_async(run: Run) -> list[KeyFigure]:
     latencies, p50_ms = findings.latency_by_round(run), findings.latency_by_setting(run)
-    names = [name for name in latencies.columns if not name.startswith(ASYNC)] if BASELINE_SETTING in latencies else []
+    modes = {result.label: result.mode for result in iter_rows(findings.load_round_results(run))}
+    names = [name for name in latencies.columns if modes[name] != ASYNC] if BASELINE_SETTING in latencies else []
     return [
         paired_changes.build_paired_row(
             name,
@@ -122,11 +123,12 @@ def _format_latencies(rows: Sequence[KeyFigure]) -> str:
     return f"{format_min_to_max(values, format_two_significant_digits)} ms"
 
 
-def _select_summary_rows(rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
+def _select_summary_rows(run: Run, rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
     """Cut latency-sorted `rows` to `MAX_SUMMARY_ROWS`: keep the fastest, the slowest, and synchronous_commit = on."""
     if len(rows) <= MAX_SUMMARY_ROWS:
         return tuple(rows)
-    return rows[0], *[row for row in rows[1:-1] if row.label.endswith("/on")][: MAX_SUMMARY_ROWS - 2], rows[-1]
+    levels = {result.label: result.level for result in iter_rows(findings.load_round_results(run))}
+    return rows[0], *[row for row in rows[1:-1] if levels[row.label] == "on"][: MAX_SUMMARY_ROWS - 2], rows[-1]
 
 
 def _build_costliest_level_follow_up(run: Run) -> FollowUp:
@@ -186,7 +188,7 @@ def build_summary_chart(run: Run) -> Chart | None:
         name, ms, low, high = cost.label, cost.commit_p50_ms, cost.commit_p50_ms_low, cost.commit_p50_ms_high
         row = change_by_setting.get(name)
         change_text = format_relative_change(row.change) if row and row.significant_direction != "nothing" else ""
-        tone: Tone = "grey" if name.startswith(ASYNC) else "blue"
+        tone: Tone = "grey" if cost.mode == ASYNC else "blue"
         bars.append(Bar(name, ms, format_duration(ms), change_text, low, high, tone))
     hint = "median, with its 95 % CI; grey: waits for no replica"
     hint += f"; % against {BASELINE_SETTING}" if change_by_setting else ""

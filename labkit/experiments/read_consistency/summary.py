@@ -29,7 +29,7 @@ from labkit.analysis.charts import Chart, GridCell, GridChart
 from labkit.analysis.frames.host_cpu import name_other_programs_in, summarize_cpu_interference
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
-from labkit.analysis.summaries import paired_changes
+from labkit.analysis.summaries import measures, paired_changes
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, ANOMALY_LABELS
@@ -144,7 +144,7 @@ def _build_summary_row(row: Any) -> KeyFigure:
         low = high = None
     remark = "not counted" if row.spoiled else f"{row.count:,} of {row.chances:,}, level {row.levels}"
     return KeyFigure(
-        label=row.policy, measure="missed, %", value=value, low=low, high=high, better="less", remark=remark
+        label=row.policy, measure=measures.MISSED, value=value, low=low, high=high, better="less", remark=remark
     )
 
 
