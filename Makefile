@@ -56,10 +56,12 @@ COMMON_LAB_PARAMS = $(if $(DURATION),-p duration_s $(DURATION)) $(if $(PROVIDER)
 LAB_PARAMS = $(if $(USERS),-p users $(USERS)) $(if $(VUS),-p vus $(VUS)) $(COMMON_LAB_PARAMS)
 LAB_PARAMS += $(if $(PROCESSES),-p processes $(PROCESSES))
 PAPERMILL  = $(VENV_PATH) $(BIN)/papermill
-# These two targets run papermill with labkit's progress and a kernel on Unix sockets, unless you set PAPERMILL.
+# These two targets run papermill with labkit's progress and a kernel on Unix sockets, unless you set PAPERMILL or
+# one of the two lists above. A list may hold options that only papermill's own engine honours, such as a timeout.
 # Python finds its virtual environment only if BIN is not a link, so resolve it.
 HOMEWORK_STEP = $(VENV_PATH) "$$(CDPATH= cd $(BIN) && pwd -P)/python" -P -m labkit.cli._make_homework
-RUN_LAB = $(if $(filter file,$(origin PAPERMILL)),$(HOMEWORK_STEP) run,$(PAPERMILL))
+PAPERMILL_OVERRIDES = $(filter-out file,$(origin PAPERMILL) $(origin LAB_PARAMS) $(origin COMMON_LAB_PARAMS))
+RUN_LAB = $(if $(PAPERMILL_OVERRIDES),$(PAPERMILL),$(HOMEWORK_STEP) run)
 # The path that `labkit hand-in` prints comes last, below the findings.
 HAND_IN = $(BIN)/labkit hand-in $(1) -o "$(abspath $(2))" >/dev/null && $(HOMEWORK_STEP) findings $(1) -o "$(abspath $(2))"
 

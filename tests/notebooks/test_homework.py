@@ -36,6 +36,13 @@ def test_lab_2_gets_only_the_provider_and_the_duration(tmp_path, papermill):
     assert first == second | {"users": "900", "vus": "30", "processes": "2"}
 
 
+@pytest.mark.parametrize("variable", ["LAB_PARAMS", "COMMON_LAB_PARAMS"])
+def test_options_in_a_list_of_parameters_reach_papermills_own_engine(tmp_path, variable):
+    lines = run_make(tmp_path, "--dry-run", "notebook-report", f"{variable}=--execution-timeout 3").splitlines()
+    (job,) = (line for line in lines if " notebooks/labs/" in line)
+    assert re.search(r"/papermill notebooks/labs/.* --execution-timeout 3", job)
+
+
 @pytest.mark.quick
 @shares_homework
 def test_document_begins_with_both_findings(homework):
