@@ -113,12 +113,17 @@ def insert_frame(connection: Connection, table: str, rows: pd.DataFrame, node: s
                 reason = f"{_locate(rows, int(context[1]) - 1, context[2] or error.diag.column_name)}: {reason}"
             reason = f"nothing was inserted: {reason}"
         raise ClusterError(reason, node=node) from error
-    for name, column in rows.items():
-        is_integer = types[str(name)].name in _INTEGER_TYPES
-        if is_integer and (lag := describe_lagging_sequence(connection, quoted_table, column)):
-            warnings.append(f"column {name}: {lag}")
-    for warning in warnings:
+    for warning in warnings + _check_sequences(connection, quoted_table, rows, types):
         log_notice("%s: %s, %s", node, table, warning)
+
+
+def _check_sequences(
+    connection: Connection, quoted_table: str, rows: pd.DataFrame, types: dict[str, _SqlType]
+) -> list[str]:
+    """Return a warning for each column whose sequence is behind the inserted values."""
+    integers = [name for name in rows.columns if types[name].name in _INTEGER_TYPES]
+    lags = {name: describe_lagging_sequence(connection, quoted_table, rows[name]) for name in integers}
+    return [f"column {name}: {lag}" for name, lag in lags.items() if lag]
 
 
 def _report_unreplicated_commit(notice: psycopg.errors.Diagnostic, node: str, table: str) -> None:
