@@ -88,7 +88,7 @@ def make_http_protocol_with_limits(spec: ServiceSpec) -> type[HttpToolsProtocol]
             if self._active_cycle is not None:
                 self._active_cycle.disconnected = True
 
-        def data_received(self, data: bytes) -> None:
+        def data_received(self, data: bytes | memoryview) -> None:
             self._head_bytes += len(data)
             super().data_received(data)
             if self.transport.is_closing():

@@ -103,7 +103,10 @@ def test_client_with_an_incomplete_request_is_disconnected(strict: RunningServic
 
 @pytest.mark.parametrize(
     ("asked", "afterwards"),
-    [(b"GET /health HTTP/1.1\r\n\r\n", b"\r\n"), (b"POST /health HTTP/1.1\r\nContent-Length: 9\r\n\r\n", b"x")],
+    [
+        (b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n", b"\r\n"),
+        (b"POST /health HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n", b"x"),
+    ],
     ids=["line", "body"],
 )
 def test_client_that_stalls_after_a_response_is_disconnected(
