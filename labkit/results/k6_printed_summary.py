@@ -63,8 +63,12 @@ def _split_into_summaries(text: str) -> list[list[_MetricLine]]:
             summaries.append(section)
         wrapped = [rest for rest in lines[number : number + 1] if re.match(_STATISTIC, rest)]
         section.append(_MetricLine(number, name, match["tags"], " ".join([match["values"], *wrapped])))
-    # A report may quote the line of dropped iterations on its own.
-    return [summary for summary in summaries if any(line.name != _DROPPED for line in summary)]
+    return list(filter(_has_totals, summaries))
+
+
+def _has_totals(section: list[_MetricLine]) -> bool:
+    """Return whether a section has more than the line of dropped iterations, which a report may quote on its own."""
+    return any(line.name != _DROPPED for line in section)
 
 
 def _begins_next_summary(printed_name: str, name: str, section: list[_MetricLine]) -> bool:

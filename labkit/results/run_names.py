@@ -36,6 +36,11 @@ def find_run_directory(
             raise RunUnreadable(f"{path} is a directory without run.json, so it is not a run")
     if paths.exists(from_project := paths.project_folder() / text / layout.RECORD):
         return from_project.parent
+    return _find_run_by_id(root, text, experiment, parts=parts)
+
+
+def _find_run_by_id(root: Path, text: str, experiment: str | None, *, parts: bool) -> Path | None:
+    """Return the directory of the latest run, or of the one whose id matches. Raises RunNotFound if several match."""
     if text == layout.LATEST or text.endswith(f"/{layout.LATEST}"):
         run_ids = list_run_ids(root, experiment if text == layout.LATEST else text.removesuffix(f"/{layout.LATEST}"))
         return root / run_ids[-1] if run_ids else None
