@@ -30,8 +30,9 @@ _MONTH_NAME = rf"(?i)(?:^|[^a-z]|\\[tnr])(?:{_MONTH_NAMES})(?:[^a-z_]|$)"
 _SHORT_DATE = r"^\D*(?P<first>\d\d?)[-/ .]+(?P<second>\d\d?)[-/ .]+(?P<third>\d\d?)(?:[^\d:]|$)"
 # Matches all of "5-Mar-65", "Nov 17, 65 -03" and "Tue Nov 17 10:30:00 65". Its groups are the day and the year.
 _SHORT_NAMED_DATE = r"^\D*(\d\d?)[^\d:]+(?:\d+:[\d:.]+ +)?(\d\d?)(?:[^\d:].*)?$"
-# Matches "05.03.1990-" of "05.03.1990-03". After an ISO date, PostgreSQL needs a space before a negative offset.
-_BEFORE_OFFSET = r"^(\D*\d\d?\.\d\d?\.\d+\.?)-"
+# Matches "05.03.1990-03". After an ISO date, PostgreSQL needs a space before a negative offset. "05.03.1990-09:15" and
+# "05.03.1990-0915" do not match, because a time that became an offset would be lost.
+_WITH_OFFSET_IN_HOURS = r"^(\D*\d\d?\.\d\d?\.\d+\.?)(-\d\d?(?: \D*)?)$"
 _FIRST_YEAR_OF_1900S = 70  # PostgreSQL reads a two-digit year as 1970 to 2069.
 _ORDER_NAMES = {"MDY": "month first", "DMY": "day first", "YMD": "year first"}
 _STATE_THE_ORDER = "to choose the order, convert them with pd.to_datetime(..., format=...) before inserting"
@@ -98,7 +99,7 @@ def _rewrite_dotted_dates(texts: pa.ChunkedArray, server_order: str, locate: Cal
     year = _choose_dotted_year(server_order)
     if _find_first(texts, _build_pattern(_DAY, _DAY, year)) is None:
         return texts
-    texts = pc.replace_substring_regex(texts, _BEFORE_OFFSET, r"\1 -")
+    texts = pc.replace_substring_regex(texts, _WITH_OFFSET_IN_HOURS, r"\1 \2")
     if (month_first := _find_first(texts, _build_pattern(_MONTH, _DAY_AFTER_12, year))) is None:
         return _rewrite(texts, "DMY", server_order, _DOT, year)
     if (day_first := _find_first(texts, _build_pattern(_DAY_AFTER_12, _MONTH, year))) is None:

@@ -339,6 +339,12 @@ def test_ambiguous_dotted_dates_are_read_day_first(node, dtype):
     assert round_trip(node, columns) == [[None, stored] for _, _, stored in cases]
 
 
+@pytest.mark.parametrize("text", ["17.03.1990-09:15", "17.03.1990-0915"])
+def test_time_after_a_hyphen_is_not_made_an_offset(node, text):
+    with pytest.raises(labkit.ClusterError, match="nothing was inserted"):
+        round_trip(node, [("timestamp", pd.Series([text]))])
+
+
 def test_dotted_dates_may_be_mixed_with_other_dates(node):
     day = dt.date(1990, 3, 5)
     values = pd.Series([day, pd.Timestamp(day), "1990-03-05", "05.03.1990", "5.3.90", np.nan])
