@@ -73,7 +73,9 @@ def _has_totals(section: list[_MetricLine]) -> bool:
 
 def _begins_next_summary(printed_name: str, name: str, section: list[_MetricLine]) -> bool:
     # The old layout has no heading. Of the metrics in _USED, it prints `checks` first and `iterations` last.
-    return printed_name == "checks" or any(line.name in (name, "iterations") for line in section)
+    # A report may quote the line of dropped iterations above its summary, so that line may occur twice.
+    earlier = {line.name for line in section} - {_DROPPED}
+    return printed_name == "checks" or not earlier.isdisjoint((name, "iterations"))
 
 
 def _parse_summary(lines: list[_MetricLine]) -> _Metrics:

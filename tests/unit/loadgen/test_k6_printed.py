@@ -101,6 +101,13 @@ def test_dropped_iterations_are_named_for_their_own_summary(file, caplog):
     assert re.findall(r"dropped (\S+) .* #(\d)", caplog.text) == [("11", "1"), ("1,200", "2"), ("33", "4")]
 
 
+def test_quoted_line_of_dropped_iterations_does_not_split_the_next_summary(file):
+    dropped = "dropped_iterations...: 11 2.5/s\n"
+    without_checks = OLD.partition("kB/s\n")[2].replace("iteration_duration", dropped + "iteration_duration")
+    file.write_text(dropped + "Full output:\n" + without_checks, "utf-8")
+    assert [found.requests for found in read_k6_summaries(file)] == [40]
+
+
 def test_times_in_seconds_cause_a_warning_and_are_never_zero(file, caplog):
     text = """
         http_req_duration...: avg=0.00s min=0.00s med=0.00s max=0.25s
