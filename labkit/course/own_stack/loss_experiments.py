@@ -54,7 +54,8 @@ _NO_COMMIT_AT_RISK = (
 )
 _LOST_WITHOUT_WAITING = (
     "With {modes}, no commit was seen waiting in `SyncRep` before the kill. Synchronous replication does not protect "
-    "the commits of a session that sets `synchronous_commit` to `local` or `off`."
+    "the commits of a session that sets `synchronous_commit` to `local` or `off`, or a commit whose wait was "
+    "cancelled."
 )
 NO_LOSS_WARNING = "**Warning: the homework needs an experiment that loses rows.**"
 
