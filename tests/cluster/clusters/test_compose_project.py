@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -209,20 +210,20 @@ with saved_settings.limit_all_nodes(labkit.compose({project.name!r}), 0.5):
     stack.node("db-slave1").limit_cpu(None)
 
 
-def test_standby_names_that_match_no_replica_are_reported_before_the_labs_registration(stack, project, monkeypatch):
+def test_standby_names_that_match_no_replica_are_reported_by_the_check_and_the_lab(stack, project, capsys):
     primary, blocking = stack.primary(), list(stack.check(blocking_only=True).problem)
     lab = labkit.StackLab(project.name, None, "keep", allow_undo=False, example="")
-    monkeypatch.setattr(api_discovery, "find_api", lambda *_, **__: "")  # this project has no backend
     before = {node: node.settings(["synchronous_standby_names", "synchronous_commit"]) for node in stack.nodes}
     primary.configure({"synchronous_standby_names": 'ANY 1 ("no-such-service")', "synchronous_commit": "on"})
     try:
         (problem,) = [problem for problem in stack.check().problem if "no-such-service" in problem]
         assert all(name in problem for name in primary.sql("TABLE pg_stat_replication").application_name)
         assert list(stack.check(blocking_only=True).problem) == blocking
-        with pytest.raises(BadInput, match=r"synchronous_standby_names.*application_name"):
-            lab.find_backend(stack, {"repeats": 1})
+        lab.check_replicas(stack)
+        assert re.search(r"synchronous_standby_names.*application_name", capsys.readouterr().out)
         stack.synchronous("ANY", 1)  # the manual's advice
-        lab.find_backend(stack, {"repeats": 1})
+        lab.check_replicas(stack)
+        assert "synchronous_standby_names" not in capsys.readouterr().out
     finally:
         for node, settings in before.items():
             node.configure(settings)
