@@ -12,6 +12,8 @@ from fixtures.api_server import serve_api
 
 import labkit
 from labkit.course.labs import kill_finding
+from labkit.course.labs.control_experiment import ControlExperiment
+from labkit.course.labs.lab_job import LabJob
 from labkit.course.labs.own_stack.kill_chart import plot_acknowledged_writes
 
 pytestmark = pytest.mark.usefixtures("lab_data")
@@ -112,3 +114,13 @@ def test_citation_of_a_quorum_that_lost_rows_names_the_stale_replica_as_the_caus
         citation = kill_finding.cite_other_mode(cluster.name, "async")
     assert lost > 0
     assert f"stale replica promoted, synchronous replication (`ANY 1`) lost {lost:,} of" in citation
+
+
+def test_finding_skips_empty_details(capsys):
+    with labkit.cluster(replicas=1) as cluster:
+        (replica,) = cluster.replicas()
+        run = kill_after_disconnections(cluster, [replica])
+        replica.sql("SELECT pg_promote()")
+        job, audit = LabJob(("embedded", cluster.name), "never"), labkit.audit(run, on=replica)
+        job.show_losses(run, audit, ControlExperiment("async"), ["First.", None, "", "Second."])
+    assert "First. Second." in capsys.readouterr().out
