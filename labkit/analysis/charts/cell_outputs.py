@@ -14,7 +14,6 @@ from labkit.analysis.charts.grid_chart import GridChart, Legend
 from labkit.analysis.charts.markup import COLOURS, Chart, SideBySideCharts, StackedCharts, Tone, tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart, list_mark_labels, share_axes
-from labkit.analysis.formatting import explain_separate_turns
 from labkit.analysis.plots.chart_images import Drawable, render_image
 
 _MAX_PER_ROW = 3
@@ -29,7 +28,7 @@ def chart_to_cell_outputs(chart: Chart) -> Iterator[CellOutput]:
             yield from (output for child in chart.charts for output in child.to_cell_outputs())
         case ChangeChart():
             yield render_image([chart])
-            yield from map(build_html_output, explain_separate_turns(chart.rows))
+            yield from map(build_html_output, chart.list_notes())
         case PhaseChart():
             bars = [Bar(part.name, part.value, part.text, tone=part.tone) for part in chart.parts]
             yield render_image([BarChart(chart.title, bars)])

@@ -31,12 +31,13 @@ _SLIGHT_TONES: dict[str, Tone] = {"better": "sky", "worse": "yellow", "nothing":
 class ChangeChart(Chart):
     """A chart of relative changes with confidence intervals, and a dot for the change in each `unit` (round or run).
 
-    `sides` holds the names of the baseline and the candidate.
+    `sides` holds the names of the baseline and the candidate. `hint` appears below the chart.
     """
 
     rows: Sequence[KeyFigure]
     sides: tuple[str, str]
     unit: str = "round"
+    hint: str = ""
 
     def html(self) -> Markup:
         scale = self.compute_scale()
@@ -56,8 +57,12 @@ class ChangeChart(Chart):
         legend_entries = [(meaning, "range")] if has_intervals else []
         units = dict.fromkeys("batch of turns" if row.interleaved else self.unit for row in self.rows if row.rounds)
         legend_entries += [(f"one {' or '.join(units)}", "round")] if units else []
-        notes = [tag("small", note) for note in explain_separate_turns(self.rows)]
+        notes = [tag("small", note) for note in self.list_notes()]
         return tag("figure.changes", parts, render_legend(legend_entries), notes)
+
+    def list_notes(self) -> list[str]:
+        """Return the sentences that appear below the chart."""
+        return [note for note in (*explain_separate_turns(self.rows), self.hint) if note]
 
     def compute_scale(self) -> Scale:
         """Return a scale that covers all confidence intervals and all rounds except far outliers."""

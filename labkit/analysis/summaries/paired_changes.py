@@ -304,9 +304,8 @@ def _format_workload_names(rows: Sequence[KeyFigure]) -> str:
 
 
 def mention_omitted_labels(summary: Answer, total: int, plural_noun: str) -> Answer:
-    """Add a sentence such as "The summary lists 6 of 14 routes." if the rows have fewer than `total` labels."""
+    """Set `rows_note`, such as "The summary lists 6 of 14 routes.", if the rows have fewer than `total` labels."""
     listed = len({row.label for row in summary.rows})
     if not 0 < listed < total:
         return summary
-    sentence = f"The summary lists {listed} of {total:,} {plural_noun}."
-    return summary.with_changes(adds=f"{summary.adds} {sentence}".strip())
+    return summary.with_changes(rows_note=f"The summary lists {listed} of {total:,} {plural_noun}.")

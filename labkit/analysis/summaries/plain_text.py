@@ -107,9 +107,11 @@ def _format_validity_problems(problems: Sequence[str], width: int) -> list[str]:
 
 
 def _wrap_heading(answer: Answer, width: int) -> list[str]:
-    if len(answer.heading) > width >= max(len(answer.says), len(answer.adds)):
-        return [answer.says, answer.adds]
-    return wrap_lines(answer.heading, width)
+    details = f"{answer.adds} {answer.rows_note}".strip()
+    heading = f"{answer.says} {details}".strip()
+    if len(heading) > width >= max(len(answer.says), len(details)):
+        return [answer.says, details]
+    return wrap_lines(heading, width)
 
 
 def _format_follow_up(follow_up: FollowUp, width: int) -> Iterator[str]:

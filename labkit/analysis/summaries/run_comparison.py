@@ -182,13 +182,14 @@ def build_comparison_chart(summary: Answer) -> Chart | None:
     """Chart each change with its confidence interval. Without intervals, chart baseline and candidate as bars."""
     rows = summary.rows
     if any(row.low is not None for row in rows):
-        return ChangeChart(rows, summary.sides, "run")
+        return ChangeChart(rows, summary.sides, "run", summary.rows_note)
     bars: dict[str, list[Bar]] = {}
     for row in rows:
         first, second = (f"{row.label}: {group_name}" for group_name in summary.sides)
         pair = [Bar(first, row.before, tone="grey"), Bar(second, row.value)]
         bars.setdefault(row.measure, []).extend(pair)
-    return SideBySideCharts([BarChart(measure, pairs) for measure, pairs in bars.items()]) if bars else None
+    charts = [BarChart(measure, pairs, summary.rows_note) for measure, pairs in bars.items()]
+    return SideBySideCharts(charts) if charts else None
 
 
 def _has_fixed_rate(run: Run) -> bool:

@@ -129,10 +129,10 @@ def build_summary_chart(run: Run) -> Chart | None:
     """Plot the changes with their confidence intervals, or the latency percentiles if nothing is compared."""
     summary = summarize_run(run)
     if any(row.change is not None for row in summary.rows):
-        return ChangeChart(
-            summary.rows, summary.sides, "piece" if all(block.cut for block in list_imported_blocks(run)) else "round"
-        )
-    loads = list(iter_rows(frames.headline(run)))[: paired_changes.MAX_SUMMARY_ROWS]
+        unit = "piece" if all(block.cut for block in list_imported_blocks(run)) else "round"
+        return ChangeChart(summary.rows, summary.sides, unit, summary.rows_note)
+    all_loads = list(iter_rows(frames.headline(run)))
+    loads = all_loads[: paired_changes.MAX_SUMMARY_ROWS]
     bars = [
         Bar(
             f"{_build_load_label(run, load.workload, load.arm)}, {name}",
@@ -141,7 +141,8 @@ def build_summary_chart(run: Run) -> Chart | None:
         for load in loads
         for name in (("p50", "p90", "p95", "p99") if len(loads) == 1 else ("p50", "p99"))
     ]
-    return BarChart("Latency, ms", bars)
+    hint = f"the first {len(loads)} of {len(all_loads):,} loads" if len(loads) < len(all_loads) else ""
+    return BarChart("Latency, ms", bars, hint)
 
 
 def _count_variants(run: Run) -> int:

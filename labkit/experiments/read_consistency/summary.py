@@ -75,7 +75,7 @@ def summarize_run(run: Run) -> Answer:
     setup = [block.scenario, block.mode, f"synchronous_commit = {own_write_rows[0].levels}", f"sessions read {when}"]
     if delay_s := float(run.parameters.get("delay_s") or 0):
         setup.append(f"replicas replay {format_duration(1e3 * delay_s)} late")
-    return Answer(
+    summary = Answer(
         question="Do users see their own writes when they read from replicas?",
         says=says,
         adds=adds,
@@ -95,6 +95,7 @@ def summarize_run(run: Run) -> Answer:
         ),
         notes=(*_build_remote_apply_notes(run), *_build_sticky_replica_notes(rates)) if block.observers else (),
     )
+    return paired_changes.mention_omitted_labels(summary, len(own_write_rows), "policies")
 
 
 def build_summary_chart(run: Run) -> Chart | None:

@@ -86,7 +86,7 @@ def build_summary_chart(run: Run) -> Chart | None:
     tradeoffs = tabulate_cpu_and_disruption_per_route(run).dropna()
     if tradeoffs.empty:
         summary = summarize_run(run)
-        return ChangeChart(summary.rows, summary.sides) if summary.rows else None
+        return ChangeChart(summary.rows, summary.sides, hint=summary.rows_note) if summary.rows else None
     via_balancer = tradeoffs["route"].map(is_balancer).astype(bool)
     kinds: list[tuple[str, Tone, pd.DataFrame]] = [
         ("client-side routing", "blue", tradeoffs[~via_balancer]),

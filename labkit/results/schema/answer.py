@@ -109,6 +109,7 @@ class Answer(StoredModel):
         adds: an optional second sentence.
         short: the conclusion in a few words.
         rows: the measured values that support the conclusion.
+        rows_note: a sentence that counts the omitted labels, if `rows` does not have all of them.
         doubts: warnings, the most serious first.
         problems: why the run is not valid. A valid run has none.
         next: follow-up questions with their answers.
@@ -123,6 +124,7 @@ class Answer(StoredModel):
     short: str  # summary for the list of runs, at most `MAX_SHORT_LENGTH` characters
     setup: str = ""  # the experimental setup, in a phrase
     rows: tuple[KeyFigure, ...] = ()
+    rows_note: str = ""  # separate from `adds`, which also appears above charts that omit nothing
     sides: tuple[str, str] = ("", "")  # the names of the baseline (`before`) and the candidate (`value`)
     doubts: tuple[Caveat, ...] = ()  # warnings, most serious first; the first appears beside the run's conclusion
     next: tuple[FollowUp, ...] = ()

@@ -9,7 +9,7 @@ from pathlib import Path
 import nbformat
 import pytest
 from fixtures.run_records import a_host_cpu
-from fixtures.synthetic_runs import sample_of, shared_run, shares_samples
+from fixtures.synthetic_runs import as_if_asked, sample_of, shared_run, shares_samples
 
 from generate.sample_rows import build_sample_row
 from labkit._internal import paths
@@ -88,8 +88,25 @@ def test_every_sample_has_a_valid_summary_with_working_section_links(path: Path)
 
 
 @shares_samples
-def test_summary_counts_the_comparisons_that_it_omits() -> None:
-    assert sample_of("quorum-commit").answer.adds.endswith("The summary lists 5 of 9 comparisons.")
+@pytest.mark.parametrize(
+    ("experiment", "count"), [("quorum-commit", "5 of 9 comparisons"), ("read-consistency", "6 of 8 policies")]
+)
+def test_omitted_rows_are_counted_with_the_table_but_not_with_the_complete_chart(experiment: str, count: str) -> None:
+    run = sample_of(experiment)
+    for render in (plain_text.render_summary, plain_text.render_full_summary):
+        assert f"The summary lists {count}." in " ".join(render(run.answer).split())
+    assert "summary lists" not in run._repr_mimebundle_()["text/html"]
+
+
+@pytest.mark.parametrize(
+    ("experiment", "workloads", "noun"),
+    [("concurrency-sweep", ("get-user",), "arms"), ("cpu-budget", ("get-user", "search-users"), "comparisons")],
+)
+def test_inconclusive_summary_counts_the_rows_that_it_omits(make_run, monkeypatch, experiment, workloads, noun):
+    monkeypatch.setattr(catalogue.get_experiment(experiment).summary_module, "MAX_SUMMARY_ROWS", 1)
+    run = make_run(workloads=workloads, failures={("get-user", "primary-only"): 500})
+    answer = as_if_asked(run, experiment, up_to_nodes=8).answer
+    assert (answer.says, answer.rows_note) == ("Inconclusive.", f"The summary lists 1 of 2 {noun}.")
 
 
 @EVERY_EXPERIMENT

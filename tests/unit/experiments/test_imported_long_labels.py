@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from labkit.analysis.summaries.plain_text import render_summary, render_table
-from labkit.analysis.summaries.run_comparison import summarize_comparison
+from labkit.analysis.summaries.run_comparison import build_comparison_chart, summarize_comparison
 from labkit.experiments.imported.log_import import import_logs
 from labkit.results.schema.answer import KeyFigure
 
@@ -59,8 +59,11 @@ def test_short_summary_counts_the_labels_that_it_omits(tmp_path, monkeypatch, la
         (tmp_path / f"{side}.jtl").write_text("\n".join(lines))
     run = import_logs("jmeter", [f"side{side}={tmp_path}/{side}.jtl" for side in range(sides)], by="label")
     assert re.findall(r"The summary lists (.+?)\.", " ".join(render_summary(run.answer).split())) == expected
+    assert len(re.findall(r"\b6 of \d+ ", run._repr_mimebundle_()["text/html"])) == len(expected)
     if (labels, sides) == (14, 1):
-        assert summarize_comparison(run, run).adds.endswith("The summary lists 6 of 14 loads.")
+        comparison = summarize_comparison(run, run)
+        assert comparison.rows_note == "The summary lists 6 of 14 loads."
+        assert comparison.rows_note in build_comparison_chart(comparison).html()
 
 
 def test_labels_of_only_one_variant_do_not_count_as_omitted(tmp_path, monkeypatch):
@@ -70,4 +73,4 @@ def test_labels_of_only_one_variant_do_not_count_as_omitted(tmp_path, monkeypatc
         (tmp_path / f"{side}.jtl").write_text("\n".join(["timeStamp,elapsed,label,responseCode,success", *rows, ""]))
     run = import_logs("jmeter", [f"side{side}={tmp_path}/{side}.jtl" for side in range(2)], by="label")
     assert {row.label for row in run.answer.rows} == {"x"}
-    assert "summary lists" not in run.answer.adds
+    assert not run.answer.rows_note
