@@ -303,6 +303,11 @@ def _format_workload_names(rows: Sequence[KeyFigure]) -> str:
     return format_names_or_count([get_subject(row) for row in rows], "load")
 
 
+def describe_omitted_rows(total: int) -> str:
+    """Return the `rows_note` of a summary that keeps `MAX_SUMMARY_ROWS` of `total` rows; empty if all of them fit."""
+    return f"The summary lists {MAX_SUMMARY_ROWS} of {total:,} figures." if total > MAX_SUMMARY_ROWS else ""
+
+
 def mention_omitted_labels(summary: Answer, total: int, plural_noun: str) -> Answer:
     """Set `rows_note`, such as "The summary lists 6 of 14 routes.", if the rows have fewer than `total` labels."""
     listed = len({row.label for row in summary.rows})

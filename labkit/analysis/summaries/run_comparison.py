@@ -94,6 +94,7 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
         short=paired_changes.truncate_short_summary(result.short),
         setup=f"{format_quantity(len(a), 'run')} of {baseline_name} and {len(b)} of {candidate_name}",
         rows=tuple(shown_rows),
+        rows_note=paired_changes.describe_omitted_rows(len(all_rows)),
         sides=compare.name_baseline_and_candidate(a, b),
         settings=server_settings.describe_compared_settings(compare.pair_display_names_with_runs(a, b)),
         doubts=(

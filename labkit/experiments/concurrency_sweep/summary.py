@@ -23,7 +23,7 @@ from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.statistics import intervals, scalability_law
 from labkit.analysis.summaries import caveats, measures, read_load_summary
-from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS, mention_omitted_labels
+from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS, describe_omitted_rows, mention_omitted_labels
 from labkit.experiments.concurrency_sweep import findings
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE, Answer, FollowUp, KeyFigure
@@ -76,13 +76,15 @@ def summarize_run(run: Run) -> Answer:
     rounds = min(int(curve.levels["rounds"].loc[curve.peak_users]) for curve in curves)
     few_rounds = [caveats.warn_about_too_few_rounds(rounds)] if rounds < intervals.MIN_ROUNDS else []
     workload = search_hit_ratio.workload_label(run, run.blocks_of(LoadBlock)[0].workload)
+    rows = [*map(_build_peak_row, curves), *map(_build_p99_at_max_users_row, curves)]
     summary = Answer(
         question="How does throughput change as users are added?",
         says=main_sentence,
         adds=_describe_trend(run, curves),
         short="at best " + ", ".join(peak_labels),
         setup=f"{workload}, {_format_users(first.levels.index.tolist())}",
-        rows=tuple([*map(_build_peak_row, curves), *map(_build_p99_at_max_users_row, curves)][:MAX_SUMMARY_ROWS]),
+        rows=tuple(rows[:MAX_SUMMARY_ROWS]),
+        rows_note=describe_omitted_rows(len(rows)),
         doubts=(
             *caveats.warn_about_confounded_arms(run),
             *caveats.warn_about_failed_requests(run),

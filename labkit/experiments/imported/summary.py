@@ -104,6 +104,7 @@ def _build_summary(run: Run) -> Answer:
         short=short,
         setup=f"{run.parameter('tool', str)}, {_describe_rounds(run)}",
         rows=tuple(row for row in rows if row in kept),
+        rows_note=paired_changes.describe_omitted_rows(len(rows)),
         sides=(baseline, others[0] if len(others) == 1 else "other") if others else ("", ""),
         doubts=tuple(_build_summary_warnings(run, different_load_rows)),
         next=(_build_precision_follow_up(all_blocks),),
@@ -141,7 +142,8 @@ def build_summary_chart(run: Run) -> Chart | None:
         for load in loads
         for name in (("p50", "p90", "p95", "p99") if len(loads) == 1 else ("p50", "p99"))
     ]
-    hint = f"the first {len(loads)} of {len(all_loads):,} loads" if len(loads) < len(all_loads) else ""
+    noun = "workloads" if _count_variants(run) == 1 else "loads"
+    hint = f"the first {len(loads)} of {len(all_loads):,} {noun}" if len(loads) < len(all_loads) else ""
     return BarChart("Latency, ms", bars, hint)
 
 

@@ -109,7 +109,7 @@ class Answer(StoredModel):
         adds: an optional second sentence.
         short: the conclusion in a few words.
         rows: the measured values that support the conclusion.
-        rows_note: a sentence that counts the omitted labels, if `rows` does not have all of them.
+        rows_note: a sentence that says how many labels or figures `rows` lists, if it omits some.
         doubts: warnings, the most serious first.
         problems: why the run is not valid. A valid run has none.
         next: follow-up questions with their answers.

@@ -48,7 +48,8 @@ def test_truncated_labels_stay_distinct_in_the_terminal():
         (14, 2, "true", ["6 of 14 workloads"]),
         (14, 2, "false", ["6 of 14 workloads"]),
         (4, 3, "true", ["6 of 8 comparisons"]),
-        (6, 1, "true", []),
+        (5, 2, "true", ["6 of 20 figures"]),
+        (1, 1, "true", []),
     ],
 )
 def test_short_summary_counts_the_labels_that_it_omits(tmp_path, monkeypatch, labels, sides, success, expected):
@@ -64,6 +65,14 @@ def test_short_summary_counts_the_labels_that_it_omits(tmp_path, monkeypatch, la
         comparison = summarize_comparison(run, run)
         assert comparison.rows_note == "The summary lists 6 of 14 loads."
         assert comparison.rows_note in build_comparison_chart(comparison).html()
+
+
+def test_comparison_counts_omitted_figures_although_it_lists_every_label(tmp_path, monkeypatch):
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))
+    rows = [f"{1_700_000_000_000 + 50 * n},5,page {n % 5},200,true" for n in range(420)]
+    (tmp_path / "log.jtl").write_text("\n".join(["timeStamp,elapsed,label,responseCode,success", *rows, ""]))
+    run = import_logs("jmeter", [f"{tmp_path}/log.jtl"], by="label")
+    assert summarize_comparison(run, run).rows_note == "The summary lists 6 of 10 figures."
 
 
 def test_labels_of_only_one_variant_do_not_count_as_omitted(tmp_path, monkeypatch):
