@@ -18,11 +18,6 @@ from labkit.course.provenance.lab_cells import RELEASED_CELLS_FILE
 PROJECT_ROOT = paths.project_folder()
 _PAGES = ("README.md", "CONTRIBUTING.md", "data/*.md", "docs/**/*.md")
 """The pages that are searched for generated regions. Any region may appear on any of them."""
-_UNNUMBERED_LESSONS = (
-    *("concurrency_sweep", "durability_matrix", "failover", "max_throughput", "measuring_honestly", "quorum_commit"),
-    *("read_scaling", "streaming_replication", "the_promotion_that_crashed", "where_replicas_help"),
-)
-"""The lessons that earlier releases shipped without a number."""
 
 
 def render_files(*, check: bool) -> Iterator[tuple[Path, str]]:
@@ -46,11 +41,11 @@ def render_files(*, check: bool) -> Iterator[tuple[Path, str]]:
 
 
 def list_copies() -> dict[Path, Path | None]:
-    """Map each copy of a preset or a lesson to its original, or to None if the copy is obsolete.
+    """Map each copy of a preset to its original, or to None if the copy is obsolete.
 
     These are not symlinks, because Git for Windows checks out a symlink as a text file that holds the target's name.
     """
-    presets, lessons = paths.configs_folder() / "experiments", paths.notebooks_folder()
+    presets = paths.configs_folder() / "experiments"
     originals: dict[Path, Path | None] = {}
     for kind in ("quick", "sample"):
         originals.update(dict.fromkeys((presets / kind).glob("*.yaml")))
@@ -58,8 +53,6 @@ def list_copies() -> dict[Path, Path | None]:
             for name, file in declarations.find_presets(experiment, kind).items():
                 originals[presets / kind / f"{name}.yaml"] = file
     originals[presets / "quick.yaml"] = originals[presets / "quick" / "read-scaling.yaml"]
-    for name in _UNNUMBERED_LESSONS:
-        originals[lessons / f"{name}.ipynb"] = next(lessons.glob(f"[0-9][0-9]_{name}.ipynb"))
     return originals
 
 

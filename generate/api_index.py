@@ -15,7 +15,7 @@ from generate.markdown import format_heading_link, format_table
 
 _MODULES = ("frames", "tables", "plots", "sentences")
 _MAIN, _EXPERIMENTS, _ERRORS = "Functions and classes", "Experiments", "Exceptions"
-_PANELS, _OLDER = "Panels", "Names for older programs"
+_PANELS = "Panels"
 _INTRODUCTIONS = {
     _MAIN: "",
     _EXPERIMENTS: "A class holds the parameters of an [experiment](experiments.md), and a function runs it.",
@@ -25,18 +25,7 @@ _INTRODUCTIONS = {
     "labkit.plots": "`side_by_side`, `by_users` and `cpu_shares` take runs. The other functions take DataFrames.",
     _PANELS: "Pass these to `labkit.plots.beside`.",
     "labkit.sentences": "A is the baseline, and B is the candidate.",
-    _OLDER: (
-        "These names keep working, but new programs do not need them. Former names, such as `labkit.frames.spoiled`, "
-        "are not listed: they also work, and emit a `DeprecationWarning`."
-    ),
 }
-_FRAME_ALIASES = ("ecdf", "littles_law", "per_second", "resources", "rounds", "utilisation")
-_OLDER_NAMES = {
-    **{f"labkit.{name}": f"The same as `labkit.frames.{name}`." for name in _FRAME_ALIASES},
-    "labkit.example_stack_folder": "Lab 4 now finds the folder through `labkit.start_lab`.",
-    "labkit.from_notebook": "The lessons now use `labkit.lesson`.",
-}
-"""The names that only older programs need, each with a sentence that names its replacement."""
 _CONSTANTS = {
     "labkit.__version__": "The version of labkit, as a string.",
     "labkit.plots.ORIGINAL": "The panels of [the original report](homework.md#the-original-report), by title.",
@@ -52,8 +41,7 @@ def render_index(documented: Collection[str]) -> list[str]:
         heading = name.removeprefix("labkit.") if inspect.isclass(value) else name
         has_section = heading in documented or heading in _INTRODUCTIONS
         label = format_heading_link(f"`{name}`", heading) if has_section else f"`{name}`"
-        description = f"{_summarize(name, value)} {_OLDER_NAMES.get(name, '')}".strip()
-        groups[_choose_group(name, value)].append((label, description))
+        groups[_choose_group(name, value)].append((label, _summarize(name, value)))
     paragraphs = [
         "For the arguments and columns of a name without a link, use `help`, as in `help(labkit.frames.rounds)`. "
         "The [glossary](glossary.md) defines *arm*, *round* and *block*."
@@ -65,13 +53,11 @@ def render_index(documented: Collection[str]) -> list[str]:
 
 def _collect_public_names() -> dict[str, object]:
     modules: dict[str, ModuleType] = {"labkit": labkit} | {f"labkit.{name}": getattr(labkit, name) for name in _MODULES}
-    values = {
+    return {
         f"{prefix}.{name}": getattr(module, name)
         for prefix, module in modules.items()
         for name in _list_exports(module)
     }
-    # `tables` has no __all__, and these two are not functions that it defines.
-    return values | {f"labkit.tables.{name}": getattr(labkit.tables, name) for name in ("FIGURES", "side_by_side")}
 
 
 def _list_exports(module: ModuleType) -> list[str]:
@@ -83,8 +69,6 @@ def _list_exports(module: ModuleType) -> list[str]:
 
 
 def _choose_group(name: str, value: object) -> str:
-    if name in _OLDER_NAMES:
-        return _OLDER
     if isinstance(value, labkit.plots.Panel):
         return _PANELS
     if (module := name.rpartition(".")[0]) != "labkit":

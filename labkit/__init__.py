@@ -21,11 +21,9 @@ from labkit._internal import (
 # isort: split
 import lazy_loader
 
-from labkit._compat import import_hook as _import_hook
 from labkit._internal import frozen_time as _frozen_time
 
-_get_public_name, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
-__getattr__ = _import_hook.install(_get_public_name)
+__getattr__, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
 
 _SHOWN = (
     *("up", "seed", "load_test", "background_load", "audit", "plots", "down", "cluster", "Cluster", "Node", "Run"),
@@ -35,7 +33,7 @@ _SHOWN = (
     *("lesson", "sides_of", "exercises", "FailoverDrill", "verdicts", "collect"),
     *("replay", "over_time", "changes_chart", "throughput_chart", "frames", "tables"),
     *("LabkitError", "BadInput", "ClusterError", "WaitTimeout", "Refused", "Declined", "ProviderUnavailable"),
-    *("LoadError", "RunError", "RunNotFound", "RunUnreadable", "RunDamaged"),
+    *("LoadError", "RunError", "RunInvalid", "RunNotFound", "RunUnreadable", "RunDamaged"),
 )
 
 

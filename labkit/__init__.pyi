@@ -1,21 +1,15 @@
 """The public names of labkit: each is written here, once. `labkit/__init__.py` loads them on first use."""
 
+from . import frames as frames
+from . import plots as plots
+from . import tables as tables
 from ._internal.distribution import __version__ as __version__
-from .analysis import frames as frames
-from .analysis import plots as plots
 from .analysis.charts.arm_charts import changes_chart as changes_chart
 from .analysis.charts.arm_charts import throughput_chart as throughput_chart
 from .analysis.charts.over_time import over_time as over_time
 from .analysis.failover_playback import replay as replay
-from .analysis.frames import ecdf as ecdf
-from .analysis.frames import littles_law as littles_law
-from .analysis.frames import per_second as per_second
 from .analysis.frames import reference as reference
-from .analysis.frames import resources as resources
-from .analysis.frames import rounds as rounds
-from .analysis.frames import utilisation as utilisation
 from .analysis.report import sentences as sentences
-from .analysis.report import tables as tables
 from .analysis.statistics.bottleneck import bottleneck as bottleneck
 from .analysis.statistics.bottleneck import interventions as interventions
 from .cli.python_api import command as command
@@ -26,7 +20,6 @@ from .clusters.providers.compose.containers import ServiceContainer as ServiceCo
 from .clusters.providers.compose.discovery import compose as compose
 from .course.exercises.ui.notebook_api import exercises as exercises
 from .course.labs.lab_job import start_lab as start_lab
-from .course.labs.own_stack.example_stack import example_stack_folder as example_stack_folder
 from .course.labs.own_stack.stack_lab import StackLab as StackLab
 from .course.playground.ui.entry_point import playground as playground
 from .course.runtime.entry_point import lesson as lesson
@@ -38,6 +31,7 @@ from .errors import LoadError as LoadError
 from .errors import ProviderUnavailable as ProviderUnavailable
 from .errors import RunDamaged as RunDamaged
 from .errors import RunError as RunError
+from .errors import RunInvalid as RunInvalid
 from .errors import RunNotFound as RunNotFound
 from .errors import RunUnreadable as RunUnreadable
 from .errors import WaitTimeout as WaitTimeout
@@ -74,7 +68,6 @@ from .experiments.recording.recorder import record as record
 from .experiments.routing.parameters import Routing as Routing
 from .experiments.routing.runner import routing as routing
 from .experiments.run_analysis_methods import headline as headline
-from .experiments.run_by_name import from_notebook as from_notebook
 from .experiments.run_by_name import run as run
 from .experiments.run_comparison import compare as compare
 from .experiments.runs_to_compare import sides_of as sides_of
