@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel
@@ -13,6 +15,8 @@ from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.results import event_types, layout
 from labkit.results.parquet import SCHEMAS
 from labkit.results.schema import BLOCK_CLASSES, RunRecord, Summary
+
+LIST = "fields.json"
 
 
 def parameters() -> Mapping[str, str]:
@@ -51,6 +55,11 @@ def stored() -> Mapping[str, str]:
     return found
 
 
+def read(release: Path) -> dict[str, str]:
+    """Return what `stored` returned in a release."""
+    return json.loads((release / LIST).read_text(encoding="utf-8"))
+
+
 def _fields(model: type[BaseModel], path: str) -> Iterator[tuple[str, str]]:
     """List the field names of a record, including those of nested records."""
     schema = model.model_json_schema()
@@ -68,3 +77,7 @@ def _fields(model: type[BaseModel], path: str) -> Iterator[tuple[str, str]]:
                 yield from below(inner, path)
 
     yield from below(schema, path)
+
+
+if __name__ == "__main__":
+    print(json.dumps(dict(sorted(stored().items())), indent=1, ensure_ascii=False))

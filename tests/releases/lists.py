@@ -1,4 +1,4 @@
-"""The public interface of each release (offered.json): how it is listed, and how removals are detected."""
+"""The public interface of the last release (offered.json): how it is listed, and how removals are detected."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from releases import answers, arguments, columns, commands, fields, project, python, service
+from releases.shown import HOME
 
 FOLDER = Path(__file__).parent
 REFERENCE_RUNS = FOLDER / "0.3.0" / "runs"
 LIST = "offered.json"
-CORRECTED = "corrected"
-"""The key of allowed removals: kind -> description of the removal -> why it was a mistake or never guaranteed."""
+REMOVED = "removed"
+"""The key of allowed removals: kind -> description of the removal -> a quotation from its line in the changelog."""
 ON_A_CLUSTER = "answers on a cluster"
 """The kind that needs servers: it is checked by the test that starts the stored cluster."""
 
@@ -48,7 +49,6 @@ KINDS = {
     ON_A_CLUSTER: Kind(lambda: answers.ON_A_CLUSTER, answers.look),
     "parameters": _all_at_once(fields.parameters, fields.lost),
     "columns": Kind(columns.names, functools.cache(columns.look)),
-    "fields": _all_at_once(fields.stored),
     "files": _all_at_once(project.files),
     "make": _all_at_once(project.make),
     "environment": _all_at_once(project.environment),
@@ -56,6 +56,10 @@ KINDS = {
     "service": _all_at_once(service.routes),
     "installation": _all_at_once(project.installation),
 }
+
+
+STORED_FIELDS = _all_at_once(fields.stored)
+"""The fields of stored data. Every release keeps its list of them, in fields.json."""
 
 
 def offered() -> dict[str, dict[str, str]]:
@@ -73,10 +77,26 @@ def gone(kind: Kind, before: Mapping[str, str]) -> Iterator[str]:
             yield from (f"{name}: {lost}" for lost in kind.lost(was, now))
 
 
-def read(release: Path) -> dict[str, dict[str, Any]]:
-    """Read the recorded interface (offered.json) of a release."""
-    every: dict[str, dict[str, Any]] = json.loads((release / LIST).read_text(encoding="utf-8"))
-    return every
+def find_last_release() -> Path:
+    """Return the folder of the last release, the only one that has an interface and labs."""
+    (file,) = FOLDER.glob(f"*/{LIST}")
+    return file.parent
+
+
+def read_last_interface() -> dict[str, dict[str, Any]]:
+    return json.loads((find_last_release() / LIST).read_text(encoding="utf-8"))
+
+
+def list_unannounced_removals(kind: str) -> list[str]:
+    """List the parts of the last release's interface that are gone without a line in the changelog."""
+    interface = read_last_interface()
+    removals = list(gone(KINDS[kind], interface[kind]))
+    quotations = interface.get(REMOVED, {}).get(kind, {})
+    changelog = (HOME / "CHANGELOG.md").read_text(encoding="utf-8")
+    newer_entries = changelog.partition(f"## [{find_last_release().name}]")[0]
+    announced = {removal for removal, quotation in quotations.items() if quotation and quotation in newer_entries}
+    outdated = [f"delete from {REMOVED!r}, because it is not so: {line}" for line in quotations if line not in removals]
+    return [removal for removal in removals if removal not in announced] + outdated
 
 
 if __name__ == "__main__":

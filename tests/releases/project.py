@@ -29,9 +29,8 @@ def _parameters(notebook: Path) -> str:
     """List the names in the parameter cell and, for a lesson, the other parameters that it accepts from papermill."""
     cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
     listed = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
-    originals = (file for file in outline.list_lesson_notebooks() if file.read_bytes() == notebook.read_bytes())
-    names, target = re.findall(r"(?m)^(\w+) = ", listed), next(originals, notebook).name
-    if target in outline.LESSONS and (lesson := load_lesson(target)).experiment:
+    names = re.findall(r"(?m)^(\w+) = ", listed)
+    if notebook.name in outline.LESSONS and (lesson := load_lesson(notebook.name)).experiment:
         names += lesson.full_run_parameters()
     return ", ".join(dict.fromkeys(names))
 

@@ -9,15 +9,14 @@ import importlib
 import inspect
 import re
 import textwrap
-import warnings
 from collections.abc import Iterator
 from typing import Any
 
 from releases import arguments, shown
-from releases.shown import SAMPLES
 
 import labkit
-from labkit import Run, errors, open_run
+from labkit import errors
+from labkit.kit.parameters.base import Parameters
 
 _DOCUMENTED = (property, classmethod, staticmethod)
 _NAMED_IN_STRINGS = {"labkit.cli.kernels.PrivateKernel", "labkit.loadgen.service.__main__"}
@@ -38,18 +37,12 @@ def _is_exception(value: object) -> bool:
 
 def look(name: str) -> str | None:
     """Return the formatted parameters of the object with this name, or None if it does not exist."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # deprecated names still count
-        with contextlib.suppress(ImportError, AttributeError):
-            thing = found(name)
-            if type(thing).__name__ != "OldMember":  # only an instance has its value
-                return arguments.written(thing)
-        with contextlib.suppress(ImportError, AttributeError):
-            owner, _, attribute = name.rpartition(".")
-            kind = found(owner)
-            if inspect.ismodule(kind):
-                return None
-            return "" if attribute in _of_instances(kind) else arguments.written(getattr(_instance(kind), attribute))
+    with contextlib.suppress(ImportError, AttributeError):
+        return arguments.written(found(name))
+    with contextlib.suppress(ImportError, AttributeError):
+        owner, _, attribute = name.rpartition(".")
+        if attribute in _of_instances(found(owner)):
+            return ""
     return None
 
 
@@ -65,19 +58,20 @@ def found(name: str) -> Any:
 def _members(thing: Any) -> Iterator[str]:
     if inspect.ismodule(thing):
         for name, value in vars(thing).items():
-            if inspect.isfunction(value) and value.__module__.startswith(thing.__name__) and not name.startswith("_"):
+            is_own = inspect.isfunction(value) and value.__module__ == thing.__name__ and not name.startswith("_")
+            if is_own or name in getattr(thing, "__all__", ()):
                 yield name
     if not inspect.isclass(thing):
         return
     told = set(re.findall(r"\w+", thing.__doc__ or "")) | shown.attributes()
     for owner in _own(thing):
         # Users do not see the docstrings of private base classes, except the one that defines `build`.
-        documents = owner is thing or "from_notebook" in vars(owner)
+        documents = owner is thing or owner is Parameters
         for name, value in vars(owner).items():
             by_itself = documents and (inspect.isfunction(value) or isinstance(value, _DOCUMENTED)) and value.__doc__
             if not name.startswith(("_", "model_")) and (by_itself or name in told):
                 yield name
-    if not hasattr(thing, "from_notebook"):  # experiment parameters are listed in fields.py
+    if not arguments.is_parameter_class(thing):  # experiment parameters are listed in fields.py
         yield from _of_instances(thing) & (told | {*re.findall(r"\w+", arguments.written(thing))})
 
 
@@ -99,11 +93,3 @@ def _of_instances(kind: Any) -> set[str]:
                 if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and not node.attr.startswith("_")
             }
     return found
-
-
-def _instance(kind: type) -> Any:
-    """Return an instance of a class, because only instances resolve the attribute names of earlier releases."""
-    if kind is Run:
-        return open_run(str(next(SAMPLES.glob("failover/*"))))
-    wanted = (each for each in inspect.signature(kind).parameters.values() if each.default is each.empty)
-    return kind(**{each.name: "" for each in wanted if each.kind is not each.VAR_KEYWORD})

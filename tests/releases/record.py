@@ -1,6 +1,7 @@
-"""Record a release: `make release` lists its interface, and saves its labs, small runs, a cluster and pickles.
+"""Record a release: `make release` lists its interface, and saves its labs, small runs and a cluster.
 
-Both steps run the code of the release's commit, in a temporary checkout and virtual environment.
+Both steps run the code of the release's commit, in a temporary checkout and virtual environment. The previous release
+keeps only its stored data.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import click
-from releases import labs, lists, pickling, storing
+from releases import fields, labs, lists, storing
 from releases.shown import HOME
 
 NOT_KEPT = ("derived", "logs", "latest", ".*")
@@ -81,9 +82,8 @@ def main(name: str, commit: str) -> None:
         try:
             run("storing", place, environment)
             keep(data, made)
-            labs.copy_new_labs(place, made)
-            run("pickling", place, environment)
-            shutil.move(data / pickling.ARCHIVE, made)
+            labs.copy_labs(place, made)
+            (made / fields.LIST).write_text(run("fields", place, environment), encoding="utf-8")
             # The keys of JSON output depend on a run's warnings, so list them for the runs that the tests will use.
             shutil.rmtree(data / "runs")
             shutil.copytree(lists.REFERENCE_RUNS, data / "runs")
@@ -91,7 +91,10 @@ def main(name: str, commit: str) -> None:
         finally:
             down = [place / ".venv" / "bin" / "labkit", "down", "--all", "--purge"]
             subprocess.run(down, env=os.environ | environment, check=True)
+        previous = lists.find_last_release()
         shutil.move(made, release)
+    (previous / lists.LIST).unlink()
+    shutil.rmtree(previous / "labs")
     click.echo(f"{release}: look through {lists.LIST}, and commit it")
 
 

@@ -1,4 +1,4 @@
-"""Checks that the public DataFrames of 0.6.0 can be written as Parquet and CSV."""
+"""Checks that the public DataFrames can be written as Parquet and CSV."""
 
 from __future__ import annotations
 
@@ -7,11 +7,10 @@ import warnings
 from collections.abc import Iterable, Mapping
 
 import pandas as pd
-from releases import columns, lists, python
+from releases import columns, python
 
 from labkit.results.store import Run
 
-OFFERED = lists.read(lists.FOLDER / "0.6.0")
 RUN_METHODS = [f"labkit.Run.{name}" for name in ("audits", "events", "log", "resources", "waits")]
 """The methods that return a frame, apart from those whose columns a release records."""
 _CSV_ROWS = 1000  # CSV is slow for all the requests of a run
@@ -19,8 +18,7 @@ _CSV_ROWS = 1000  # CSV is slow for all the requests of a run
 
 def list_frame_functions() -> list[str]:
     """List the functions and methods that need only a run, and return a DataFrame."""
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        return [name for name in OFFERED["python"] if name in RUN_METHODS or columns.makes_a_table(name)]
+    return [name for name in python.names() if name in RUN_METHODS or columns.makes_a_table(name)]
 
 
 def build_frames(run: Run, functions: Iterable[str]) -> dict[str, pd.DataFrame]:

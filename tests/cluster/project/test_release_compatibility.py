@@ -12,7 +12,7 @@ import pytest
 from fixtures.clusters import data_in, folder_for_servers, in_memory
 from fixtures.command_line import invoke
 from matplotlib.figure import Figure
-from releases import lists, storing
+from releases import fields, lists, storing
 
 import labkit
 from labkit import Run
@@ -22,7 +22,7 @@ from labkit.experiments.failover import figures, findings
 
 RELEASES = sorted(file.parent for file in lists.FOLDER.glob("*/cluster.tar.xz"))
 FIGURES: Mapping[str, Callable[[Run], Figure]] = {
-    "read-scaling": lambda run: labkit.plots.headline(labkit.rounds(run), labkit.reference(run)),
+    "read-scaling": lambda run: labkit.plots.headline(labkit.frames.rounds(run), labkit.reference(run)),
     "failover": lambda run: figures.plot_outage(
         findings.compute_acknowledged_write_rate(run), findings.load_step_times(run)
     ),
@@ -36,7 +36,7 @@ def test_run_stored_by_an_earlier_release_is_readable(path: Path, tmp_path: Path
     tables = {part.parent.name for part in path.glob("*/*.parquet")}
     assert tables >= {"ops", "samples"}
     for table in tables:
-        assert set(lists.read(path.parents[2])["fields"][table].split(", ")) <= set(run.table(table).columns)
+        assert set(fields.read(path.parents[2])[table].split(", ")) <= set(run.table(table).columns)
     assert len(catalogue.get_experiment(run.experiment).findings.tabulate_main_metrics(run))
     assert FIGURES[run.experiment](run).axes
     if run.has_table("writes"):
@@ -73,6 +73,6 @@ def test_cluster_stored_by_an_earlier_release_starts_and_fails_over(release: Pat
     seeded = labkit.seed(cluster, labkit.DatasetSpec(storing.USERS))
     # Python 3.12 and later use another numpy, which generates different rows, so the table is seeded again.
     assert seeded.already_there or sys.version_info >= (3, 12)
-    gone = list(lists.gone(lists.KINDS[lists.ON_A_CLUSTER], lists.read(release)[lists.ON_A_CLUSTER]))
+    gone = lists.list_unannounced_removals(lists.ON_A_CLUSTER)
     assert not gone, "\n".join(gone)
     assert not any(node.control.running() for node in cluster.nodes)

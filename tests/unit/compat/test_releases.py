@@ -1,4 +1,4 @@
-"""Backward compatibility: the interface of every release, as listed in tests/releases, still exists."""
+"""The last release's interface and every release's stored fields, as listed in tests/releases, still exist."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from fixtures.clusters import data_in
 from fixtures.synthetic_runs import shares_samples
-from releases import answers, columns, commands, lists, saving
+from releases import answers, columns, commands, fields, lists, saving
 from releases.lists import KINDS, Kind
 
 pytestmark = pytest.mark.slow
 
-RELEASES = sorted(file.parent for file in lists.FOLDER.glob(f"*/{lists.LIST}"))
+RELEASES = sorted(file.parent for file in lists.FOLDER.glob(f"*/{fields.LIST}"))
 WITHOUT_SERVERS = [kind for kind in KINDS if kind != lists.ON_A_CLUSTER]
 
 
@@ -28,35 +28,44 @@ def own_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 @shares_samples
-@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 @pytest.mark.parametrize(
     "kind",
     [pytest.param(kind, marks=() if kind in ("answers", "columns") else pytest.mark.quick) for kind in WITHOUT_SERVERS],
 )
-def test_interface_of_each_earlier_release_still_exists(release: Path, kind: str) -> None:
-    offered = lists.read(release)
-    gone, corrected = list(lists.gone(KINDS[kind], offered[kind])), offered.get(lists.CORRECTED, {}).get(kind, {})
-    lines = [line for line in gone if line not in corrected]
-    lines += [f"it is not so, delete the reason: {line}" for line in corrected if line not in gone]
+def test_interface_of_the_last_release_exists_or_the_changelog_gives_its_upgrade_step(kind: str) -> None:
+    lines = lists.list_unannounced_removals(kind)
     assert not lines, "\n".join(lines)
 
 
+def test_removal_needs_its_quotation_among_the_newer_entries_of_the_changelog(monkeypatch):
+    quotations = {"make a is gone": "# Changelog", "make b is gone": f"## [{lists.find_last_release().name}]"}
+    interface = {"make": {"make a": "", "make b": "", "make c": ""}, lists.REMOVED: {"make": quotations}}
+    monkeypatch.setattr(lists, "read_last_interface", lambda: interface)
+    assert lists.list_unannounced_removals("make") == ["make b is gone", "make c is gone"]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
+def test_stored_fields_of_each_release_still_exist(release: Path) -> None:
+    assert list(lists.gone(lists.STORED_FIELDS, fields.read(release))) == []
+
+
 @shares_samples
-def test_frames_of_the_samples_can_be_saved_as_in_0_6_0() -> None:
+def test_frames_of_the_samples_can_be_saved() -> None:
     names = {
-        *saving.OFFERED["columns"],
+        *columns.names(),
         *(f"{function} read-scaling" for function in saving.list_frame_functions() if ".experiments." not in function),
         *(f"labkit.Run.events {experiment}" for experiment in columns.open_samples()),
     }
     frames = {name: table for name in names if (table := columns.build_table(name)) is not None}
     assert {name.split()[0] for name in frames} >= set(saving.list_frame_functions())
-    # 0.6.0 could not write these events either: `left_behind` holds only empty dicts.
+    # Parquet cannot hold these events: `left_behind` holds only empty dicts.
     assert saving.find_parquet_errors(frames).keys() <= {"labkit.Run.events failover"}
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_compatibility_check_reports_every_removed_item(kind: str) -> None:
-    offered = {name: words for release in RELEASES for name, words in lists.read(release)[kind].items()}
+    offered = lists.read_last_interface()[kind]
     assert offered
     for name, words in offered.items():
         nothing = Kind(tuple, lambda _: None)
@@ -64,7 +73,7 @@ def test_compatibility_check_reports_every_removed_item(kind: str) -> None:
         for word in filter(lambda word: word.strip("*"), words.split(", ")):
             rest = ", ".join(each for each in words.split(", ") if each != word)
             less = Kind(tuple, {name: rest}.get, KINDS[kind].lost)
-            assert any(word.strip("*=").partition("|")[0] in line for line in lists.gone(less, {name: words}))
+            assert any(word.strip("*=") in line for line in lists.gone(less, {name: words}))
 
 
 def test_compatibility_check_reports_a_missing_python_name() -> None:

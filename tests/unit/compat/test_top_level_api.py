@@ -1,4 +1,4 @@
-"""`labkit.run`, `labkit.compare` and `labkit.cluster` are callable and can still be imported as modules."""
+"""The names of the package `labkit`: its functions, and what it lists and imports."""
 
 from __future__ import annotations
 
@@ -20,12 +20,10 @@ from labkit.experiments.catalogue import EXPERIMENTS
 pytestmark = pytest.mark.slow
 
 IMPORTS = """
-import labkit.results.store as store, labkit.compare
+import labkit.results.store as store, labkit.frames
 from labkit.results import layout
-from labkit.compare import arms
-import labkit.cluster
-assert labkit.cluster.Cluster is labkit.Cluster and hasattr(labkit.cluster(), "__enter__")
-assert labkit.results.store.Run is store.Run is labkit.Run and labkit.compare.arms is arms
+assert hasattr(labkit.cluster(), "__enter__") and callable(labkit.compare.arms)
+assert labkit.results.store.Run is store.Run is labkit.Run
 """
 CALLS = """
 from labkit import compare, run
@@ -35,17 +33,18 @@ assert compare(recorded, recorded).loc["lost", "after"] == 0
 
 
 @pytest.mark.parametrize("program", [IMPORTS + CALLS, CALLS + IMPORTS + CALLS], ids=["imports first", "calls first"])
-def test_callable_modules_can_be_called_and_imported_in_any_order(program: str) -> None:
+def test_functions_can_be_called_and_modules_imported_in_any_order(program: str) -> None:
     subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
 
-def test_callable_modules_support_signature_docstring_and_pickle() -> None:
+def test_public_functions_support_signature_docstring_and_pickle() -> None:
     assert list(inspect.signature(labkit.run).parameters) == [
         "name",
         "executor",
         "label",
         "note",
         "expect",
+        "strict",
         "parameters",
     ]
     assert "relative_high" in (inspect.getdoc(labkit.compare) or "")
@@ -91,10 +90,3 @@ def test_dir_lists_a_small_subset_of_the_public_names() -> None:
     assert {*declared, "Refused"} == exceptions < set(dir(labkit))
     assert len(set(dir(labkit)) - exceptions) < 40
     assert set(dir(labkit)) < set(labkit.__all__)
-
-
-def test_a_pickled_summary_gets_the_defaults_of_newer_fields() -> None:
-    answer = labkit.Answer(question="How fast?", says="100 requests/s.", short="100/s")
-    older = answer.model_copy()
-    del vars(older)["conditions"]
-    assert repr(pickle.loads(pickle.dumps(older))) == repr(answer)

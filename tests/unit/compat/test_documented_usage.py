@@ -1,0 +1,104 @@
+"""Ways of using runs, modules and functions that a list of names and signatures cannot check."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import pickle
+import pydoc
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import labkit
+from labkit._internal import paths
+from labkit.course.site import api_reference
+from labkit.results.schema import Event
+from labkit.results.store import Run, RunStore
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("module", "name"), [("frames", "rounds"), ("plots", "THROUGHPUT"), ("tables", "side_by_side")]
+)
+def test_public_modules_can_be_imported(module, name):
+    program = f"from labkit.{module} import {name}; import labkit; assert labkit.{module}.{name} is {name}"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def _newest(experiment: str) -> Run:
+    return RunStore(paths.sample_runs_folder()).latest(experiment)
+
+
+def test_blocks_behave_as_run_json_dictionaries() -> None:
+    trial = _newest("failover").blocks[0]
+    assert trial["counts"]["lost"] == trial.counts.lost
+    assert trial.get("no such key", "none") == "none"
+    read = _newest("read-scaling")
+    frame = pd.DataFrame(read.blocks)
+    assert [*frame["requests"]] == [block.requests for block in read.blocks]
+
+
+def test_custom_run_is_recorded_and_read(tmp_path: Path) -> None:
+    run: Any = labkit.RunStore(tmp_path).create("read-scaling", {"vus": 1})
+    run.record_event(Event(kind="note", text="mine"))
+    run.update(remark="also mine")
+    with run.open_table_writer("ops", "block-00001") as part:
+        numbers = {name: np.ones(1, "int64") for name in ("start_ns", "wait_ns", "latency_ns")}
+        texts = {"node": ["pg1"], "outcome": ["ok"], "sqlstate": [""]}
+        part.write({"block": np.ones(1, "int32"), "rows": np.ones(1, "int32"), **numbers, **texts})
+    run.set_status("complete")
+    again: Any = labkit.open_run(run.path)
+    assert again.record.as_json()["remark"] == "also mine"
+    assert [*again.events()["text"]] == ["mine"]
+    assert (again.has_table("ops", "block-00000"), again.has_table("ops", block="block-00001")) == (False, True)
+    assert [*again.table("ops", block="block-00001")["node"]] == ["pg1"]
+
+
+def test_compare_accepts_single_runs_in_place_of_lists(make_run: Callable[..., Run]) -> None:
+    a, b = make_run(rounds=1), make_run(rounds=1, seed=2)
+    found: Any = labkit.compare.runs(a, b)  # type: ignore[arg-type]
+    pd.testing.assert_frame_equal(found, labkit.compare.runs([a], [b]))
+    assert [*found["difference"]] == [*(found["other"] - found["baseline"])]
+    distributions = labkit.compare.together(labkit.frames.ecdf, a, b)  # type: ignore[arg-type]
+    assert {*distributions["run"]} == {"A", "B"}
+
+
+def test_runs_can_be_pickled_and_blocks_serialized_as_json(make_run: Callable[..., Run]) -> None:
+    run = labkit.open_run(make_run(rounds=1).path)
+    figures = labkit.headline(run)
+    pd.testing.assert_frame_equal(labkit.headline(pickle.loads(pickle.dumps(run))), figures)
+    first = json.loads(json.dumps(run.blocks, default=dict))[0]
+    assert run.blocks[0] | {"mine": 1} == {"mine": 1} | run.blocks[0] == first | {"mine": 1}
+
+
+def test_service_starts_under_the_path_in_the_compose_file(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "labkit.loadgen.service", str(tmp_path / "missing.json")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 2
+    assert "missing.json" in json.dumps(json.loads(done.stdout)["error"])
+
+
+@pytest.mark.parametrize("name", ["Run", "Cluster", "Node"])
+def test_unlisted_members_stay_out_of_help_and_the_api_reference(name):
+    cls = getattr(labkit, name)
+    members = {member for member in cls._UNLISTED if hasattr(cls, member)}
+    assert members
+    assert not members & {*dir(cls), *dir(object.__new__(cls))}
+    assert not members & {*re.findall(r"(?m)^ \|  (\w+)(?:\(| = |$)", pydoc.plain(pydoc.render_doc(cls)))}
+    options = api_reference.render_pages()["classes.md"].split(f"autoclass:: labkit.{name}\n")[1].split("```")[0]
+    assert members <= {*re.findall(r"\w+", options)}
+
+
+@pytest.mark.parametrize("name", ["audit", "compare"])
+def test_help_shows_the_signature_of_a_public_function(name):
+    first_argument = next(iter(inspect.signature(getattr(labkit, name)).parameters))
+    assert re.search(rf"{name}\(\s*{first_argument}:", pydoc.plain(pydoc.render_doc(getattr(labkit, name))))
