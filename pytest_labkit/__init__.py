@@ -42,7 +42,8 @@ def postgres_session_cluster(pytestconfig: pytest.Config) -> Iterator[TemporaryC
     from pytest_labkit.redaction import redact_logs
 
     replicas, settings = _read_options(pytestconfig)
-    with labkit.cluster(replicas, settings=settings) as cluster:
+    # fsync matters only if the machine crashes, which ends the tests anyway.
+    with labkit.cluster(replicas, settings={"fsync": "off"} | settings) as cluster:
         cluster.snapshot()
         pytestconfig.stash[_CLUSTER] = cluster
         redact_logs(pytestconfig, _get_cluster_passwords())

@@ -9,14 +9,16 @@ import datetime as dt
 import functools
 import itertools
 import json
+import math
 import re
 import uuid
 from collections.abc import Collection, Hashable
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
+import numpy.typing as npt
 import pandas as pd
 import psycopg
 import pyarrow as pa
@@ -25,14 +27,17 @@ from psycopg import abc, sql
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.types.json import Json, Jsonb
 
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log_notice
-from labkit.clusters.date_order import describe_ambiguous_dates, read_dates
-from labkit.clusters.serial_columns import describe_lagging_sequence
+from labkit._internal.remedies import Remedy, make_text_remedy
+from labkit.clusters.date_order import convert_dates_to_iso
+from labkit.clusters.serial_columns import advance_sequences
 from labkit.clusters.sql import Connection
 from labkit.errors import BadInput, ClusterError
 
 _CHUNK_ROWS = 10_000  # the server loads one chunk while the next is encoded
 _LARGEST_EXACT_FLOAT = 2.0**53
+_LARGEST_EXACT_FLOAT32 = 2.0**24
 _ESCAPES = {"\\": r"\\", "\t": r"\t", "\n": r"\n", "\r": r"\r"}
 _ENCODING_ERRORS = (ValueError, TypeError, ArithmeticError, RecursionError, NotImplementedError, psycopg.Error)
 _COLUMNS = """SELECT attname::text, atttypid, atttypmod FROM pg_attribute
@@ -40,12 +45,20 @@ WHERE attrelid = %s::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnu
 _TYPE = "SELECT typname::text, typbasetype, typtypmod, typelem, typrelid FROM pg_type WHERE oid = %s"
 _INTEGER_TYPES = ("int2", "int4", "int8")
 _FLOAT_TYPES = ("float4", "float8")
+_JSON_TYPES = ("json", "jsonb")
 _DATE_TYPES = ("date", "timestamp", "timestamptz")
 _DATE_RANGE_TYPES = ("daterange", "tsrange", "tstzrange", "datemultirange", "tsmultirange", "tstzmultirange")
+_SEPARATORS = (";", "\t", "|", ",")
 _VARHDRSZ = 4  # the type modifier of char(n) and varchar(n) is n + VARHDRSZ
 _UUID_LENGTH = 36  # with hyphens
 # "COPY users, line 3, column age: ...", in the language of lc_messages.
 _COPY_CONTEXT = re.compile(r"^COPY .+?, \w+ (\d+)(?:, \w+ (.+?) ?:)?", re.MULTILINE)
+
+
+class _Locator(Protocol):
+    """A function that names a column, and a row by its position among the copied rows, for a message."""
+
+    def __call__(self, position: int, /, column: object) -> str: ...
 
 
 @dataclass(frozen=True)
@@ -60,6 +73,10 @@ class _SqlType:
     def is_shorter_than(self, length: int) -> bool:
         """Return whether a text of `length` characters is too long for this type."""
         return self.max_length is not None and self.max_length < length
+
+    def accepts_rounded_numbers(self) -> bool:
+        """Return whether a float that is too large to have all its digits is an ordinary value of this type."""
+        return self.name in (*_FLOAT_TYPES, *_JSON_TYPES)
 
     def holds_dates(self) -> bool:
         """Return whether this type is a date or a timestamp, or a range or an array of them."""
@@ -87,43 +104,73 @@ def insert_frame(connection: Connection, table: str, rows: pd.DataFrame, node: s
     """Load `rows` with one COPY statement, on a new connection. Raises BadInput and ClusterError."""
     if not isinstance(table, str) or not isinstance(rows, pd.DataFrame):
         raise BadInput('insert takes the name of a table and a DataFrame: node.insert("users", pd.DataFrame(rows))')
+    positions = np.arange(len(rows))
     try:
         connection.execute("SET client_encoding = 'UTF8'")
         query = "SELECT coalesce(to_regclass(quote_ident(%(name)s)), %(name)s::text::regclass)::text"
         ((quoted_table,),) = connection.execute(query, {"name": table})
         types = _read_column_types(connection, quoted_table)
-        rows = _match_columns(rows, types, table)
-        columns = sql.SQL(", ").join(map(sql.Identifier, rows.columns))
-        statement = sql.SQL("COPY {} ({}) FROM STDIN").format(sql.SQL(quoted_table), columns)
-        # Expand these once: for each chunk, pandas would go through all the categories or sparse values again.
-        compact = (pd.CategoricalDtype, pd.SparseDtype)
-        if expanded := {name: object for name, dtype in rows.dtypes.items() if isinstance(dtype, compact)}:
-            rows = rows.astype(expanded)
-        dates, warnings = _encode_date_columns(connection, rows, types)
+        matched = _expand_compact_columns(_match_columns(rows, types, table))
+        if len(empty := _find_empty_rows(matched)):
+            positions = np.delete(positions, empty)
+            matched = matched.iloc[positions]
         connection.add_notice_handler(functools.partial(_report_unreplicated_commit, node=node, table=table))
-        with connection.cursor().copy(statement) as copy:
-            for start in range(0, len(rows), _CHUNK_ROWS):
-                copy.write(_encode_chunk(rows, start, types, dates, Transformer(connection)))
+        _copy_frame(
+            connection, quoted_table, matched, types, lambda n, column: _locate(rows, int(positions[n]), column)
+        )
+    except ClusterError as error:
+        raise ClusterError(f"nothing was inserted: {error.reason}", node=node, remedy=error.remedies) from error
     except psycopg.Error as error:
         if connection.broken:
             reason = f"the connection broke, so {table} has either all of the rows or none: {error}"
         else:
             reason = "\n".join(filter(None, [error.diag.message_primary or str(error), error.diag.message_detail]))
-            if (context := _COPY_CONTEXT.search(error.diag.context or "")) and int(context[1]) <= len(rows):
-                reason = f"{_locate(rows, int(context[1]) - 1, context[2] or error.diag.column_name)}: {reason}"
+            if (context := _COPY_CONTEXT.search(error.diag.context or "")) and int(context[1]) <= len(positions):
+                position = int(positions[int(context[1]) - 1])
+                reason = f"{_locate(rows, position, context[2] or error.diag.column_name)}: {reason}"
             reason = f"nothing was inserted: {reason}"
         raise ClusterError(reason, node=node) from error
-    for warning in warnings + _check_sequences(connection, quoted_table, rows, types):
-        log_notice("%s: %s, %s", node, table, warning)
+    if len(empty):
+        skipped, first = format_quantity(len(empty), "row"), _locate(rows, empty[0], None)
+        log_notice("%s: %s, skipped %s without any value, beginning with %s", node, table, skipped, first)
 
 
-def _check_sequences(
-    connection: Connection, quoted_table: str, rows: pd.DataFrame, types: dict[str, _SqlType]
-) -> list[str]:
-    """Return a warning for each column whose sequence is behind the inserted values."""
-    integers = [name for name in rows.columns if types[name].name in _INTEGER_TYPES]
-    lags = {name: describe_lagging_sequence(connection, quoted_table, rows[name]) for name in integers}
-    return [f"column {name}: {lag}" for name, lag in lags.items() if lag]
+def _copy_frame(
+    connection: Connection, quoted_table: str, rows: pd.DataFrame, types: dict[str, _SqlType], locate: _Locator
+) -> None:
+    """Run COPY and advance the sequences of the copied columns, in one transaction."""
+    dates = _encode_date_columns(connection, rows, types, locate)
+    columns = sql.SQL(", ").join(map(sql.Identifier, rows.columns))
+    statement = sql.SQL("COPY {} ({}) FROM STDIN").format(sql.SQL(quoted_table), columns)
+    with connection.transaction():
+        with connection.cursor().copy(statement) as copy:
+            for start in range(0, len(rows), _CHUNK_ROWS):
+                copy.write(_encode_chunk(rows, start, types, dates, Transformer(connection), locate))
+        numbers = [name for name in rows.columns if types[name].name in (*_INTEGER_TYPES, "numeric")]
+        advance_sequences(connection, quoted_table, numbers)
+
+
+def _expand_compact_columns(rows: pd.DataFrame) -> pd.DataFrame:
+    """Convert categorical and sparse columns to objects once: pandas would go through them again for each chunk."""
+    compact = (pd.CategoricalDtype, pd.SparseDtype)
+    expanded = {name: object for name, dtype in rows.dtypes.items() if isinstance(dtype, compact)}
+    return rows.astype(expanded) if expanded else rows
+
+
+def _find_empty_rows(rows: pd.DataFrame) -> npt.NDArray[np.int_]:
+    """Return the positions of the rows that have only missing values and blank texts, such as `,,,` in a CSV file.
+
+    A frame of one column has no such rows, because NULL is an ordinary value there.
+    """
+    positions = np.arange(len(rows) if len(rows.columns) > 1 else 0)
+    # Columns of Python objects are the slowest to check, so they get only the rows that the others have left.
+    for _, column in sorted(rows.items(), key=lambda item: item[1].dtype == object):
+        values = column if len(positions) == len(rows) else column.iloc[positions]
+        is_empty = values.isna()
+        if pd.api.types.infer_dtype(values) == "string":
+            is_empty |= values.str.strip() == ""
+        positions = positions[is_empty.to_numpy(bool)]
+    return positions
 
 
 def _report_unreplicated_commit(notice: psycopg.errors.Diagnostic, node: str, table: str) -> None:
@@ -148,15 +195,9 @@ def _find_column(header: Hashable, names: Collection[str]) -> str | None:
 
 
 def _include_index(rows: pd.DataFrame, names: Collection[str]) -> pd.DataFrame:
-    """Add each level of the index that is named exactly as a column of the table, unless `rows` has that column.
-
-    A similar name only gets a warning, because programs rely on the column's default while their index is ignored.
-    """
+    """Add each level of the index whose name matches a column of the table, unless `rows` has that column."""
     missing = set(names) - {_find_column(header, names) for header in rows.columns}
-    levels = [level for level in rows.index.names if level in missing]
-    for level in rows.index.names:
-        if level not in levels and _find_column(level, names) in missing:
-            log_notice("the DataFrame's index %r is not inserted; to insert it, pass rows.reset_index()", level)
+    levels = [level for level in rows.index.names if _find_column(level, names) in missing]
     return rows.reset_index(levels).set_axis(rows.index) if levels else rows
 
 
@@ -173,45 +214,59 @@ def _match_columns(rows: pd.DataFrame, names: Collection[str], table: str) -> pd
         elif len(headers) > 1:
             problems.append(f"several columns for {name} ({', '.join(headers)})")
     if problems:
-        raise BadInput(f"rows: the DataFrame has {' and '.join(problems)}; {table} has {', '.join(names)}")
+        problem = f"rows: the DataFrame has {' and '.join(problems)}; {table} has {', '.join(names)}"
+        raise BadInput(problem, remedy=_suggest_separator(rows))
     renamed = rows.copy(deep=False)
     renamed.columns = pd.Index([_find_column(header, names) for header in rows.columns])
     return renamed
 
 
+def _suggest_separator(rows: pd.DataFrame) -> list[Remedy]:
+    """Return the remedy for a CSV file that was read with the wrong separator, so that its header is one column."""
+    header = str(rows.columns[0]) if len(rows.columns) == 1 else ""
+    separator = max(_SEPARATORS, key=header.count)
+    if separator not in header:
+        return []
+    arguments = f"sep={json.dumps(separator)}"
+    if header.startswith("sep="):  # Excel's line above the header
+        arguments += ", skiprows=1"
+    return [make_text_remedy(f"read the file with `pd.read_csv(file, {arguments})`")]
+
+
 def _encode_date_columns(
-    connection: Connection, rows: pd.DataFrame, types: dict[str, _SqlType]
-) -> tuple[dict[Hashable, pa.ChunkedArray], list[str]]:
-    """Encode the date columns that may hold text, and return them with their warnings. Raises BadInput.
+    connection: Connection, rows: pd.DataFrame, types: dict[str, _SqlType], locate: _Locator
+) -> dict[Hashable, pa.ChunkedArray]:
+    """Encode the date columns that may hold text. Raises BadInput with the problems of all, and ClusterError.
 
     These columns are encoded before COPY starts, because the last row can decide the order of day and month.
     """
-    ((server_order,),) = connection.execute("SELECT right(current_setting('DateStyle'), 3)")
-    dates, warnings = {}, list[str]()
+    dates, problems = {}, []
     for name, column in rows.items():
         sql_type = types[str(name)]
         if not sql_type.holds_dates() or column.dtype.kind == "M" or column.empty:
             continue
         starts, adapters = range(0, len(rows), _CHUNK_ROWS), Transformer(connection)
-        texts = pa.chunked_array([_encode_column_chunk(column, start, sql_type, adapters) for start in starts])
-        if sql_type.name in _DATE_TYPES:
-            locate = functools.partial(_locate, rows, column=name)
-            texts, of_column = read_dates(connection, texts, server_order, locate)
-            warnings += [f"column {name}: {warning}" for warning in of_column]
-        elif warning := describe_ambiguous_dates(texts, server_order, dotted_are_rewritten=False):
-            warnings.append(f"column {name}: {warning}")
-        dates[name] = texts
-    return dates, warnings
+        texts = pa.chunked_array([_encode_column_chunk(column, start, sql_type, adapters, locate) for start in starts])
+        type_name = f"{sql_type.element.name}[]" if sql_type.element else sql_type.name
+        try:
+            dates[name] = convert_dates_to_iso(connection, texts, type_name, functools.partial(locate, column=name))
+        except BadInput as error:
+            problems += [f"nothing was inserted: {problem}" for problem in error.problems]
+    if problems:
+        raise BadInput(problems, subject="rows")
+    return dates
 
 
-def _locate(rows: pd.DataFrame | pd.Series[Any], position: int, column: object) -> str:
+def _locate(rows: pd.DataFrame, position: int, column: object) -> str:
     """Name a row by its index label, and by its position if that differs."""
     label = str(rows.index[position])
     row = f"row {label}" if label == str(position) else f"row {label} (iloc[{position}])"
     return f"{row}, column {column}" if column else row
 
 
-def _encode_column_chunk(column: pd.Series[Any], start: int, sql_type: _SqlType, adapters: abc.Transformer) -> pa.Array:
+def _encode_column_chunk(
+    column: pd.Series[Any], start: int, sql_type: _SqlType, adapters: abc.Transformer, locate: _Locator
+) -> pa.Array:
     """Encode the chunk of a column that begins at `start`. Raises BadInput, naming the row that failed."""
     chunk = column.iloc[start : start + _CHUNK_ROWS]
     try:
@@ -221,8 +276,7 @@ def _encode_column_chunk(column: pd.Series[Any], start: int, sql_type: _SqlType,
             try:
                 _encode_column(chunk.iloc[offset : offset + 1], sql_type, adapters)
             except _ENCODING_ERRORS as error:
-                location = _locate(column, start + offset, column.name)
-                raise BadInput(f"nothing was inserted: {location}: {error}") from None
+                raise BadInput(f"nothing was inserted: {locate(start + offset, column.name)}: {error}") from None
         raise
 
 
@@ -232,13 +286,14 @@ def _encode_chunk(
     types: dict[str, _SqlType],
     dates: dict[Hashable, pa.ChunkedArray],
     adapters: abc.Transformer,
+    locate: _Locator,
 ) -> memoryview:
     fields = []
     for name, column in rows.items():
         if name in dates:
             fields.append(dates[name].slice(start, _CHUNK_ROWS).combine_chunks())
         else:
-            fields.append(_encode_column_chunk(column, start, types[str(name)], adapters))
+            fields.append(_encode_column_chunk(column, start, types[str(name)], adapters, locate))
     fields[-1] = pc.binary_join_element_wise(fields[-1], "", "\n")
     return _concatenate(pc.binary_join_element_wise(*fields, "\t"))
 
@@ -303,8 +358,19 @@ def _format_uuid(value: uuid.UUID, sql_type: _SqlType) -> str:
     return value.hex if sql_type.is_shorter_than(_UUID_LENGTH) else str(value)
 
 
+def _check_digits(magnitude: float, largest_exact: float, sql_type: _SqlType) -> None:
+    """Raise ValueError if a float is so large that it has lost digits, as a 19-digit id has."""
+    if largest_exact <= magnitude < math.inf and not sql_type.accepts_rounded_numbers():
+        advice = "read the file with `pd.read_csv(file, dtype=str)`"
+        if sql_type.name not in _INTEGER_TYPES:
+            advice += ', or pass `column.astype("string")` to store the rounded values'
+        raise ValueError(f"a float as large as {magnitude:.3g} has lost its last digits; {advice}")
+
+
 def _format_floats(values: pa.Array, sql_type: _SqlType) -> pa.Array:
     doubles = values.cast(pa.float64())
+    magnitude = pc.max(pc.abs(doubles.filter(pc.is_finite(doubles)))).as_py() or 0.0
+    _check_digits(magnitude, _LARGEST_EXACT_FLOAT if values.type == pa.float64() else _LARGEST_EXACT_FLOAT32, sql_type)
     texts = pc.if_else(pc.is_nan(doubles), None, values.cast(pa.string()))
     # pandas turns integers with a NULL into floats, and bigint rejects 1e+10.
     is_integer = pc.and_(pc.equal(pc.floor(doubles), doubles), pc.less(pc.abs(doubles), _LARGEST_EXACT_FLOAT))
@@ -365,7 +431,7 @@ def _format_value(value: Any, sql_type: _SqlType, adapters: abc.Transformer) -> 
         return "NaN" if isinstance(value, float | Decimal) and sql_type.name in (*_FLOAT_TYPES, "numeric") else None
     if isinstance(value, bool):
         return _format_boolean(value, sql_type)
-    if isinstance(value, dict) or (sql_type.name in ("json", "jsonb") and not isinstance(value, Json | Jsonb)):
+    if isinstance(value, dict) or (sql_type.name in _JSON_TYPES and not isinstance(value, Json | Jsonb)):
         return json.dumps(_prepare_json(value), ensure_ascii=False)
     if isinstance(value, uuid.UUID):
         return _format_uuid(value, sql_type)
@@ -381,7 +447,8 @@ def _format_value(value: Any, sql_type: _SqlType, adapters: abc.Transformer) -> 
 
 def _format_with_psycopg(value: Any, sql_type: _SqlType, adapters: abc.Transformer) -> str:
     """Format a value with psycopg's dumper, after converting it or its elements to suit `sql_type`."""
-    if isinstance(value, float) and value.is_integer() and abs(value) < _LARGEST_EXACT_FLOAT:
+    if isinstance(value, float) and value.is_integer():
+        _check_digits(abs(value), _LARGEST_EXACT_FLOAT, sql_type)
         value = value if sql_type.name in _FLOAT_TYPES else int(value)
     elif isinstance(value, np.timedelta64):
         value = pd.Timedelta(value)

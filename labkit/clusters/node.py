@@ -38,6 +38,7 @@ from labkit.clusters.recovery_conflicts import RetryingCursor
 from labkit.clusters.replication_password import explain_password_on_timeout
 from labkit.clusters.sql import Connection, Role, WalPosition
 from labkit.clusters.streaming_check import StreamingCheck
+from labkit.clusters.tablespaces import TablespaceRefusingCursor
 from labkit.clusters.topology import find_upstream as find_upstream
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
@@ -194,8 +195,7 @@ class Node(UserFacing):
         from labkit.clusters.query_results import query_to_frame  # imported late, because it loads pandas
 
         with contextlib.closing(self.connect()) as connection:
-            replicas = self._list_replicas_on_same_disk()
-            return query_to_frame(connection, query, params, self.name, replicas, self._describe_psql_command)
+            return query_to_frame(connection, query, params, self.name, self._describe_psql_command)
 
     def insert(self, table: str, rows: pd.DataFrame) -> None:
         """Load a DataFrame into an existing table with COPY, either all rows or none: `node.insert("users", people)`.
@@ -205,29 +205,32 @@ class Node(UserFacing):
         Bytes are decoded as UTF-8, except for bytea. A whole float fits an integer column, and a column without a time
         zone gets the local time. As in an INSERT, a type such as numeric(8, 2) or date keeps only its own precision.
 
-        A header may differ in letter case or surrounding spaces, if it matches only one column. In a date or timestamp
-        column, text such as 05.03.1990 is read day first, unless a value of that column in `rows` can only be month
-        first. PostgreSQL's DateStyle decides 05/03/1990, but a column that it would refuse, as with 17/11/1985, is read
-        day first. A two-digit year means 1970 to 2069. There is a warning if a column fits both orders, or if a
-        two-digit year is in the future. To state the order, convert the column with `pd.to_datetime(..., format=...)`.
-        A date with a month's name is sent as written.
+        The name of a column or index may differ in letter case or surrounding spaces, if it matches only one column.
+        In a frame of several columns, rows without any value are skipped, with a notice. The sequence of a serial or
+        identity column advances past the inserted values.
 
-        Values for a serial or identity column do not advance its sequence; a warning gives the statement that does. If
-        you interrupt the wait for a synchronous replica, the rows are already stored, and a warning says so.
+        The server reads a column of dates given as text day first, month first and, for dates such as 24-03-05, year
+        first. If several readings work and differ, dotted dates such as 05.03.1990 are day first, and a DateStyle that
+        you have set decides other dates, such as 05/03/1990. Otherwise the column is refused, as is a two-digit year in
+        the future, such as 17.11.65. The message gives the call of `pd.to_datetime` that converts the column.
 
-        Raises BadInput for an unknown column, dotted dates in both orders or a value that cannot be sent, and
-        ClusterError if the server rejects a value. The message names the row and the column.
+        If you interrupt the wait for a synchronous replica, the rows are already stored, and a warning says so.
+
+        Raises BadInput for an unknown column, an unclear date, a float that has lost digits (from 2**53, unless the
+        column is a float or JSON) or a value that cannot be sent, and ClusterError if the server rejects a value. The
+        message names the row and the column.
         """
         from labkit.clusters.bulk_insert import insert_frame  # imported late, because it loads pandas
 
         with contextlib.closing(self.connect()) as connection:
             insert_frame(connection, table, rows, self.name)
 
-    def _list_replicas_on_same_disk(self) -> list[str]:
+    @property
+    def _cursor_class(self) -> type[NumpyCursor]:
+        """The cursor for the user's SQL."""
         from labkit.clusters.providers.embedded.server import EmbeddedServer
 
-        nodes = self.cluster_nodes if isinstance(self.control, EmbeddedServer) and not self.is_standalone else ()
-        return [node.name for node in nodes if node.name != self.name and not node.is_standalone]
+        return TablespaceRefusingCursor if isinstance(self.control, EmbeddedServer) else NumpyCursor
 
     def log(self, pattern: str | None = None) -> pd.DataFrame:
         """Return the entries of the server's log that match a regular expression: `node.log("checkpoint")`.
@@ -421,9 +424,9 @@ class Node(UserFacing):
         if kwargs.keys() <= {"connect_timeout", "dbname"} and timeout_s > 0 and (timeout_s < 2 or hide_service):
             conninfo = make_conninfo(conninfo, dbname=kwargs.get("dbname"))
             connection = sql.connect_with_timeout(conninfo, timeout_s, hide_service=hide_service)
-            connection.cursor_factory = NumpyCursor
+            connection.cursor_factory = self._cursor_class
             return connection
-        defaults: dict[str, Any] = {"autocommit": True, "cursor_factory": NumpyCursor}
+        defaults: dict[str, Any] = {"autocommit": True, "cursor_factory": self._cursor_class}
         return psycopg.connect(conninfo, **(defaults | kwargs))
 
     def own_connection(self, **kwargs: Any) -> Connection:
@@ -443,7 +446,7 @@ class Node(UserFacing):
 
         An SQL error or a broken connection in the block is raised as a ClusterError that names this node.
         """
-        return self._open_session(partial(self.connect, **kwargs), sql.RESET_SEARCH_PATH, NumpyCursor)
+        return self._open_session(partial(self.connect, **kwargs), sql.RESET_SEARCH_PATH, self._cursor_class)
 
     def own_session(self, **kwargs: Any) -> contextlib.AbstractContextManager[Connection]:
         """Open a `session` with search_path pinned to pg_catalog, for queries that touch none of the user's tables."""

@@ -14,4 +14,3 @@ class Operation(StrEnum):
     DELAY = "delayed"
     PARTITION = "partitioned"
     HEAL = "healed"
-    START_AGENT = "managed"

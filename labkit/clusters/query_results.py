@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -15,7 +14,7 @@ from psycopg.sql import Composable
 
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.full_text_frame import PLAN_COLUMN, mark_as_full_text
-from labkit.clusters import query_text, query_values
+from labkit.clusters import query_text, query_values, tablespaces
 from labkit.clusters.lsn_column import LsnArray
 from labkit.clusters.query_text import Statement
 from labkit.clusters.sql import Connection
@@ -30,11 +29,6 @@ HINT:  End the SQL with COMMIT, or keep a session open:
     session.execute("BEGIN")
     session.execute("...")
     session.execute("COMMIT")"""
-_TABLESPACE_IN_FOLDER = re.compile(r"create tablespace .* location (?!''(?: |$))")
-_SHARED_TABLESPACE = """\
-WARNING:  {replicas} will use the same folder for this tablespace, so the servers will overwrite each other's files
-HINT:  Drop the tablespace while it is empty, and create one inside each server's data directory:
-    SET allow_in_place_tablespaces = on; CREATE TABLESPACE name LOCATION ''"""
 _LARGEST_EXACT_FLOAT = 2**53
 _LSN_OID = psycopg.postgres.types["pg_lsn"].oid
 _INT64 = range(-(2**63), 2**63)
@@ -45,14 +39,12 @@ def query_to_frame(
     query: str | bytes | Composable,
     params: Params,
     node: str,
-    local_replicas: Sequence[str] = (),
     describe_psql: Callable[[], str] = lambda: "psql",
 ) -> pd.DataFrame | None:
     """Execute `query`, and return its last result set; None if no statement produces one.
 
     The server's notices are printed to stderr as they arrive. `connection` must be new, and is of no use afterwards.
-    `local_replicas` names the replicas that share the node's file system, and `describe_psql` returns the command
-    that opens psql on the node. Raises BadInput, ClusterError.
+    `describe_psql` returns the command that opens psql on the node. Raises BadInput, ClusterError.
     """
     if isinstance(query, Composable):
         query = query.as_string(connection)
@@ -63,8 +55,8 @@ def query_to_frame(
     statements = query_text.split_statements(text)
     if problems := query_text.find_unsupported_statements(statements, describe_psql):
         raise ClusterError("nothing was run: " + "\n  ".join(problems), node=node)
-    if local_replicas and any(_TABLESPACE_IN_FOLDER.match(statement.tokens) for statement in statements):
-        _print_message(node, _SHARED_TABLESPACE.format(replicas=", ".join(local_replicas)))
+    if connection.cursor_factory is tablespaces.TablespaceRefusingCursor:  # Refuse before the first statement runs.
+        tablespaces.check_no_external_tablespace(text, node)
 
     query_values.register_loaders(connection)
     connection.add_notice_handler(lambda notice: _print_message(node, _format_notice(notice)))

@@ -9,7 +9,10 @@ These lock and marker files are stored next to a provider's clusters, for each N
     .NAME.own               exists if only experiments have created and used the cluster, so labkit may recreate it
     .NAME.lab.lock          held by the lab notebook that uses the cluster, from its first cell to its last
     .NAME.lab               exists if a lab has created the cluster, so the next lab may delete it
-    .NAME.kept              holds the ID of the guard that deletes a finished lab's cluster when its kernel ends
+    .NAME.kept              holds the ID of the guard that stops or deletes a lab's cluster when its kernel ends
+    .NAME.load.lock         shared by the loads on a kept cluster, which neither that guard nor the next lab may delete
+    .NAME.claimed           exists if `labkit up` has claimed a lab's cluster, so the next lab may not delete it
+    .NAME.containers        holds the IDs of the containers of lab 4's example, which that guard may delete
 
 A temporary cluster is named after its run. That name is never reused, so these files are deleted with the cluster.
 """
@@ -41,10 +44,10 @@ _USE_ANOTHER_CLUSTER = "choose another cluster with the parameter `cluster`"
 _MIN_LOCK_WAIT_S = 0.2
 """The minimum wait for a lock, because another process may hold it briefly just to test whether it is free."""
 _GUARD_TIMEOUT_S = 300.0
-PURGE_KEPT = "purge-kept"
-"""The action of a guard that runs `delete_kept_cluster`."""
+STOP_KEPT, PURGE_KEPT = "stop-kept", "purge-kept"
+"""The actions of a guard that runs `take_down_kept_cluster`: for an unfinished lab, and for a finished one."""
 _EXPERIMENT_TIMEOUT_S = 24 * 3600.0
-"""How long the guard of a kept cluster waits for an experiment that is using the cluster."""
+"""How long the guard of a kept cluster waits for an experiment or a load that is using the cluster."""
 # The guard process waits for a line on its standard input, which the run sends when it ends. If the input closes
 # without that line, the run has died, and the guard executes the teardown command. The guard is a shell script, to save
 # memory. It ignores SIGTERM, because batch systems send that signal to all processes of a job.
@@ -172,7 +175,7 @@ def ensure_teardown_if_killed(provider: ProviderName, run: str, *clusters: str, 
 def start_guard(
     provider: ProviderName, run: str, action: str, clusters: Sequence[str], module: str = __name__
 ) -> subprocess.Popen[bytes]:
-    """Start the guard of `ensure_teardown_if_killed`. The program `module` must call `tear_down_clusters`."""
+    """Start the guard of `ensure_teardown_if_killed`. The program `module` must call `run_guard_action`."""
     teardown = [sys.executable, "-m", module, provider, run, action, *clusters]
     return subprocess.Popen(
         ["/bin/sh", "-c", _GUARD_SCRIPT, "labkit-guard", *teardown],
@@ -198,17 +201,72 @@ def cancel_teardown(provider: ProviderName, cluster: str) -> None:
             remove_markers(provider, cluster, "run")
 
 
-def take_over_kept_cluster(provider: ProviderName, cluster: str, lab: str) -> None:
-    """Cancel the deletion of a cluster that a finished lab has kept, or wait for it if it has begun.
-
-    The caller must hold the lab's lock. `lab` describes the caller, who may then delete the cluster.
-    """
-    if not read_run_id_marker(provider, cluster, "kept"):
-        return
-    with _hold_guard_lock(provider, cluster):
-        if read_run_id_marker(provider, cluster, "kept"):
-            write_run_id_marker(provider, cluster, "lab", lab)  # `labkit up` or `labkit psql` may have removed it
+def claim_lab_cluster(provider: ProviderName, cluster: str) -> None:
+    """Mark a lab's cluster as the user's, so that no guard or later lab deletes it. Do nothing in a running lab."""
+    is_kept = bool(read_run_id_marker(provider, cluster, "kept"))
+    is_of_lab = is_kept or read_run_id_marker(provider, cluster, "lab")
+    if is_of_lab and not _is_held_by_lab(provider, cluster, "lab.lock"):
+        with _hold_guard_lock(provider, cluster):
+            write_run_id_marker(provider, cluster, "claimed", str(os.getpid()))
             remove_markers(provider, cluster, "kept")
+        if is_kept:
+            print_notice(
+                f"Cluster {cluster} now outlives the lab's kernel. Purge it before you run that lab again.", stderr=True
+            )
+
+
+@contextlib.contextmanager
+def protect_kept_cluster(provider: ProviderName, cluster: str) -> Iterator[None]:
+    """Keep the guard and the next lab from taking down a lab's cluster while the with-block sends load to it."""
+    if not PROVIDER_DECLARATIONS[provider].owns_servers or not read_run_id_marker(provider, cluster, "kept"):
+        yield
+        return
+
+    def make_timeout_error(process: str) -> WaitTimeout:
+        awaited = f"process {process}, which is taking down cluster {cluster}"
+        return WaitTimeout(f"timed out after {_GUARD_TIMEOUT_S:g} s waiting for {awaited}")
+
+    lock = _lock_or_marker_path(provider, cluster, "load.lock")
+    with files.hold_lock(lock, make_timeout_error, _GUARD_TIMEOUT_S, shared=True):
+        yield
+
+
+class _ClusterUnderLoad(ClusterError):
+    """A load is running on a lab's cluster."""
+
+
+def _exclude_loads(provider: ProviderName, cluster: str) -> contextlib.AbstractContextManager[None]:
+    """Keep new loads off a kept cluster during the with-block. Raises _ClusterUnderLoad if one is running."""
+    lock = _lock_or_marker_path(provider, cluster, "load.lock")
+    return files.hold_lock(lock, _ClusterUnderLoad, even_if_disk_full=True)
+
+
+def take_over_kept_cluster(provider: ProviderName, cluster: str, lab: str, alternative: str) -> None:
+    """Cancel the teardown of a cluster that another lab has kept, or wait for it if it has begun.
+
+    The caller must hold the lab's lock. `lab` describes the caller, who may then delete the cluster. Raises
+    ClusterError, with the remedy `alternative`, if a load still runs on the cluster after $LABKIT_WAIT_S.
+    """
+
+    def try_to_take_over() -> bool:
+        with contextlib.suppress(_ClusterUnderLoad), _hold_guard_lock(provider, cluster):
+            if read_run_id_marker(provider, cluster, "kept"):
+                with _exclude_loads(provider, cluster):
+                    write_run_id_marker(provider, cluster, "lab", lab)  # `labkit psql` may have removed it
+                    remove_markers(provider, cluster, "kept", even_if_held=True)
+            return True
+        return False
+
+    if not read_run_id_marker(provider, cluster, "kept") or try_to_take_over():
+        return
+    reason = f"a load is running on cluster {cluster}, which this lab would delete"
+    if wait_s := read_reservation_timeout_s():
+        print_to_stderr(f"{reason}; waiting up to {wait_s:g} s for it to finish")
+        with contextlib.suppress(WaitTimeout):
+            wait_until(try_to_take_over, wait_s, f"the load on cluster {cluster} to end", interval_s=0.5)
+            return
+    remedies = ["wait until it ends", "stop it with its `stop()`", alternative]
+    raise ClusterError(reason, remedy=list(map(make_text_remedy, remedies)))
 
 
 def mark_as_user_owned(provider: ProviderName, cluster: str) -> None:
@@ -226,7 +284,7 @@ def was_started_by_user(name: str, provider: ProviderName) -> bool:
     return existing is not None and any(node.control.running() for node in existing.nodes)
 
 
-MarkerKind = Literal["run", "unfinished", "own", "lab", "kept"]
+MarkerKind = Literal["run", "unfinished", "own", "lab", "kept", "claimed", "containers"]
 
 
 def write_run_id_marker(provider: ProviderName, cluster: str, marker: MarkerKind, run: str) -> None:
@@ -245,7 +303,7 @@ def read_run_id_marker(provider: ProviderName, cluster: str, marker: MarkerKind)
 
 def remove_markers(provider: ProviderName, cluster: str, *markers: MarkerKind, even_if_held: bool = False) -> None:
     """Remove marker files. Those of a lab in this process stay, because its own cells call `up` and `down`."""
-    locks = {} if even_if_held else {"run": "experiment.lock", "lab": "lab.lock"}
+    locks = {} if even_if_held else {"run": "experiment.lock", "lab": "lab.lock", "kept": "lab.lock"}
     for marker in markers:
         if marker not in locks or not _is_held_by_lab(provider, cluster, locks[marker]):
             _lock_or_marker_path(provider, cluster, marker).unlink(missing_ok=True)
@@ -352,34 +410,51 @@ def tear_down_clusters(
                 remove_locks_and_markers(name, cluster)
 
 
-def delete_kept_cluster(provider_name: str, guard_id: str, cluster: str) -> None:
-    """Delete the cluster that a lab kept until its kernel ended, unless its marker no longer holds `guard_id`.
+def take_down_kept_cluster(
+    provider_name: str, guard_id: str, action: str, cluster: str, *, down: Callable[[str], None] | None = None
+) -> None:
+    """Stop or delete the cluster of a lab whose kernel has ended, unless its marker no longer holds `guard_id`.
 
-    An experiment that is using the cluster finishes first.
+    An experiment or a load that is using the cluster finishes first. `down` replaces the provider's own method.
     """
-    provider = providers.get_provider(provider_name)
-    name = provider.declaration.name
+    name = providers.get_provider(provider_name).declaration.name
+    down = down or functools.partial(_take_down_own_cluster, name, purge=action == PURGE_KEPT)
 
-    def try_to_delete() -> bool:
-        with _hold_guard_lock(name, cluster):
+    def try_to_take_down() -> bool:
+        with contextlib.suppress(_ClusterUnderLoad), _hold_guard_lock(name, cluster):
             if read_run_id_marker(name, cluster, "kept") != guard_id:
                 return True
             if files.is_locked(_lock_or_marker_path(name, cluster, "experiment.lock")):
                 return False
-            provider.down(cluster, purge=True)
-            mark_as_user_owned(name, cluster)
+            with _exclude_loads(name, cluster), contextlib.suppress(ClusterError):
+                down(cluster)
+                if action == PURGE_KEPT:
+                    mark_as_user_owned(name, cluster)
             remove_markers(name, cluster, "kept")  # last, because this marker makes other processes wait for the guard
             return True
+        return False
 
-    wait_until(try_to_delete, _EXPERIMENT_TIMEOUT_S, f"the experiment on cluster {cluster} to end", interval_s=0.5)
+    wait_until(try_to_take_down, _EXPERIMENT_TIMEOUT_S, f"the load on cluster {cluster} to end", interval_s=0.5)
 
 
-def _run_guard_action(provider_name: str, run: str, action: str, *clusters: str) -> None:
-    if action == PURGE_KEPT:
-        delete_kept_cluster(provider_name, run, *clusters)
+def _take_down_own_cluster(provider: ProviderName, cluster: str, *, purge: bool) -> None:
+    """Stop or purge a cluster. Raises Declined if its name in Docker now belongs to another data folder."""
+    if provider == provider_metadata.DOCKER.name:
+        from labkit.clusters.providers.docker import cluster_files, engine  # the package docker is optional
+
+        cluster_files.check_ownership(engine.Engine(), cluster)
+    providers.get_provider(provider).down(cluster, purge=purge)
+
+
+def run_guard_action(
+    provider_name: str, run: str, action: str, *clusters: str, down: Callable[[str], None] | None = None
+) -> None:
+    """Execute the command line of a guard whose owner has ended. `down` replaces the provider's own method."""
+    if action in (STOP_KEPT, PURGE_KEPT):
+        take_down_kept_cluster(provider_name, run, action, *clusters, down=down)
     else:
-        tear_down_clusters(provider_name, run, action, *clusters)
+        tear_down_clusters(provider_name, run, action, *clusters, down=down)
 
 
 if __name__ == "__main__":
-    _run_guard_action(*sys.argv[1:])
+    run_guard_action(*sys.argv[1:])

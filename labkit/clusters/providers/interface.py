@@ -29,7 +29,8 @@ class ClusterSpec:
         makes_tables: whether labkit will create tables. On attached servers, `up` then checks the privilege to do so.
         seeds: whether labkit will fill the table `users`, which also needs the privilege to run CHECKPOINT. None
             means that it may do so later, unless the database has a `users` table of its own.
-        node_memory: the memory limit of each container of the provider docker. It overrides LABKIT_NODE_MEMORY.
+        node_memory: the memory limit of each container of the provider docker. It overrides LABKIT_NODE_MEMORY. None
+            keeps the limit of an existing cluster, and "" removes it.
     """
 
     name: str = "lab"
@@ -38,7 +39,7 @@ class ClusterSpec:
     settings: Mapping[str, Any] | None = None
     makes_tables: bool = True
     seeds: bool | None = True
-    node_memory: str = ""
+    node_memory: str | None = None
 
     def __post_init__(self) -> None:
         unwrap_numpy_fields(self, "replicas", "base_port")

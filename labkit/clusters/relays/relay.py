@@ -62,12 +62,6 @@ _DROP_ALL_FILTER = struct.pack("HL", 1, ctypes.addressof(_DROP_ALL_PROGRAM))
 _FAST_KEEPALIVE = ((socket.TCP_KEEPINTVL, 1), (socket.TCP_KEEPCNT, 5))
 
 
-def can_blackhole_sockets() -> bool:
-    """Return whether this process may attach the socket filter that drops all incoming packets."""
-    with socket.socket() as probe:
-        return enable_blackhole(probe)
-
-
 def enable_blackhole(connection: socket.socket) -> bool:
     """Drop all incoming packets of a socket. Return False if the system does not allow it."""
     if sys.platform != "linux":

@@ -160,6 +160,7 @@ def _enforce_quota(server: _ProcessTree, cpus: float, throttled_time_fd: int) ->
 
 
 def main(pid: int, cpus: float, throttled_time_fd: int) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # VS Code sends its Interrupt to all descendants of a kernel
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each backend needs a pipe
     server = _ProcessTree(pid)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import pickle
 import signal
 import subprocess
 import sys
@@ -18,11 +19,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import repeat
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import psutil
 
-from labkit._internal import interrupts, open_files
+from labkit._internal import interrupts, open_files, progress
 from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.system import procfs, shared_memory
@@ -51,6 +52,9 @@ On macOS, psutil 7.2.2 can raise SystemError instead of AccessDenied from `cmdli
 """
 _LAUNCHED: dict[int, subprocess.Popen[bytes]] = {}
 """Servers that are children of this Python process, to be reaped when they exit."""
+_ORPHANS: list[psutil.Process] = []
+"""The programs that this process has started through `_ORPHAN_LAUNCHER`."""
+_ORPHAN_LAUNCHER = Path(__file__).with_name("orphan_launcher.py")
 _PAUSE_BEFORE_SIGNAL_S = 0.005
 """A pause just before a server is killed or frozen.
 
@@ -63,21 +67,50 @@ def launch_detached(
 ) -> int:
     """Start a program that outlives this process, with its output appended to `log`, and return its pid.
 
-    The program's environment is `build_server_environment()` plus the variables in `extra`.
+    The program's environment is `build_server_environment()` plus the variables in `extra`. In a Jupyter kernel, the
+    program is started as an orphan, because VS Code sends its Interrupt and Restart to all descendants of the kernel.
     """
     open_files.raise_open_file_limit()  # PgBouncer and Envoy keep the limit that they inherit
+    options: dict[str, Any] = {
+        **account.subprocess_arguments(argv),
+        "cwd": os.fspath(folder.absolute()),
+        "env": build_server_environment(extra),
+        "start_new_session": True,
+    }
     with log.open("ab") as output, interrupts.defer_interrupts():
-        process = subprocess.Popen(
-            **account.subprocess_arguments(argv),
-            cwd=folder,
-            env=build_server_environment(extra),
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-            start_new_session=True,
-        )
+        if progress.get_kernel_shell() is not None:
+            return _launch_orphan(options, output)
+        process = subprocess.Popen(**options, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
         _LAUNCHED[process.pid] = process
     return process.pid
+
+
+def _launch_orphan(options: Mapping[str, Any], output: IO[bytes]) -> int:
+    """Start a program with these Popen `options` outside this process's tree, and return its pid. Raises as Popen."""
+    launcher = subprocess.run(
+        [sys.executable, "-I", "-S", str(_ORPHAN_LAUNCHER)],
+        input=pickle.dumps(options),
+        stdout=subprocess.PIPE,
+        stderr=output,
+        cwd="/",
+        start_new_session=True,
+        check=True,
+    )
+    result: int | Exception = pickle.loads(launcher.stdout)
+    if isinstance(result, Exception):
+        raise result
+    with contextlib.suppress(psutil.NoSuchProcess):  # the program has already exited; its log says why
+        _ORPHANS.append(psutil.Process(result))
+    return result
+
+
+def list_launched_orphans() -> list[int]:
+    """Return the pids of the running programs that `launch_detached` has started outside this process's tree."""
+    for process in list(_ORPHANS):
+        if not process.is_running():
+            with contextlib.suppress(ValueError):  # another thread has removed it
+                _ORPHANS.remove(process)
+    return [process.pid for process in _ORPHANS]
 
 
 def run_as_server_account(

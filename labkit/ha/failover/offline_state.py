@@ -32,6 +32,7 @@ from labkit.ha.failover.rules import SurveyedReplica, UnreplicatedWal
 
 _REDO = re.compile(r"^Latest checkpoint's REDO location:\s+([0-9A-F]+/[0-9A-F]+)$", re.MULTILINE)
 _SEGMENT = re.compile(r"^Bytes per WAL segment:\s+(\d+)$", re.MULTILINE)
+_CLEAN_SHUTDOWN = re.compile(r"^Database cluster state:\s+shut down( in recovery)?$", re.MULTILINE)
 _TIMELINE = re.compile(r"^Latest checkpoint's TimeLineID:\s+(\d+)$", re.MULTILINE)
 # pg_waldump always ends with an error at the first invalid record. The message names the start of the last valid one.
 _LAST_VALID_RECORD = re.compile(r"error in WAL record at ([0-9A-F]+/[0-9A-F]+)")
@@ -199,6 +200,12 @@ def _count_required_standbys(name: str, value: str, replicas_needed: int) -> int
         return SyncReplicationSetting.from_standby_names(value).guaranteed_replicas
     except BadInput:
         return 0
+
+
+def was_shut_down_cleanly(control: SupportsOfflineFileAccess) -> bool:
+    """Return whether pg_controldata shows a clean shutdown, which flushes all WAL. Raises ClusterError."""
+    controldata = control.run_program("pg_controldata", f"--pgdata={control.data_directory_path}")
+    return bool(_CLEAN_SHUTDOWN.search(controldata))
 
 
 def read_last_lsn(node: Node) -> int | None:

@@ -394,6 +394,15 @@ class OldPrimary:
         """Whether `gather_evidence` has read the old primary's WAL to its end."""
         return self._evidence.is_wal_end_known
 
+    def may_have_unwritten_commits(self) -> bool:
+        """Return whether the old primary failed with synchronous_commit = off, so that its WAL may lack commits."""
+        if all(setting.level != "off" for setting in self._evidence.sync_settings):
+            return False
+        if isinstance(self.node.control, SupportsOfflineFileAccess):
+            with contextlib.suppress(ClusterError):
+                return not offline_state.was_shut_down_cleanly(self.node.control)
+        return True
+
     def has_restarted(self) -> bool:
         """Return whether the old primary may have run again since `gather_evidence`."""
         return _read_signs_of_activity(self.node) != self._last_activity

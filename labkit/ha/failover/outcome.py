@@ -134,3 +134,17 @@ def summarize_outcome(
         )
     unreplicated = lost + waiting if lost is not None and is_wal_end_known else None
     return FailoverOutcome(lost, unreplicated, message, warnings, is_upper_bound)
+
+
+def mark_loss_as_uncountable(outcome: FailoverOutcome, old: str, new: str) -> FailoverOutcome:
+    """Make the counts of `outcome` unknown, because `old` acknowledged commits before it wrote them to its WAL."""
+    if outcome.lost_commits is None:
+        return outcome
+    message = f"the failover to {new} may have lost {format_commit_count(None)}"
+    if outcome.lost_commits:
+        message = f"the failover to {new} has lost at least {format_commit_count(outcome.lost_commits)}"
+    warning = (
+        f"the cluster had synchronous_commit = off, so the last commits that {old} acknowledged may be in no WAL and "
+        "cannot be counted; an audit shows whether acknowledged rows are lost"
+    )
+    return FailoverOutcome(None, None, message, [warning, *outcome.warnings])

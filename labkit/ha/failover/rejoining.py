@@ -6,7 +6,6 @@ An interrupted rejoin can be restarted, because its state is saved (progress_jou
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -44,7 +43,6 @@ from labkit.ha.failover.rules import SurveyedReplica
 from labkit.results.schema import trial_events
 
 Log = Callable[..., None]
-_CLEAN_SHUTDOWN = re.compile(r"^Database cluster state:\s+shut down( in recovery)?$", re.MULTILINE)
 
 
 def rejoin(
@@ -404,7 +402,7 @@ def _stop_cleanly(old: Node, control: SupportsOfflineFileAccess, deadline_s: flo
     A server that was killed is started once more, as a replica without a primary. Raises ClusterError, WaitTimeout.
     """
     control.write_file("standby.signal", "")
-    if _CLEAN_SHUTDOWN.search(control.run_program("pg_controldata", f"--pgdata={control.data_directory_path}")):
+    if offline_state.was_shut_down_cleanly(control):
         return
     # Pin the timeline: PostgreSQL will not start if a newer timeline forked before this node's end of WAL.
     standalone = "primary_conninfo = ''\nrecovery_target_timeline = 'current'\n"

@@ -49,6 +49,7 @@ from labkit.ha.failover.old_primary import OldPrimary
 from labkit.ha.failover.outcome import (
     FailoverOutcome,
     add_unplanned_loss,
+    mark_loss_as_uncountable,
     measure_discarded_wal,
     read_received_lsn,
     summarize_outcome,
@@ -419,7 +420,7 @@ class FailoverSteps(UserFacing):
         except (LabkitError, psycopg.Error) as error:  # The promotion has succeeded, so its loss must be reported.
             check_failure = str(error).partition("\n")[0]
         is_adopted = self._promoted is not None and self._progress.promoting != new.name
-        self.outcome = outcome = summarize_outcome(
+        outcome = summarize_outcome(
             self.decision,
             self.old.name,
             new.name,
@@ -428,6 +429,9 @@ class FailoverSteps(UserFacing):
             is_upper_bound=is_adopted and bool(self._require_sync_setting().guaranteed_replicas),
             check_failure=check_failure,
         )
+        if not self.policy.old_returns and self._old_primary.may_have_unwritten_commits():
+            outcome = mark_loss_as_uncountable(outcome, self.old.name, new.name)
+        self.outcome = outcome
         if not self.policy.old_returns or outcome.lost_commits != 0:  # a switchover keeps the last failover's counts
             self._full_cluster.lost_commits = outcome.lost_commits
             self._full_cluster.unreplicated_commits = outcome.unreplicated_commits

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import secrets
 from collections.abc import Iterator
-from typing import NoReturn
 
 from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
@@ -17,12 +16,10 @@ from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql, stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
-from labkit.clusters.operations import Operation
 from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE
 from labkit.clusters.providers.attach.provider import AttachProvider
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.ha.managers.managed_cluster import ClusterMember, FailoverLogEntry, ManagedCluster
 from labkit.loadgen.generator import server_limits
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 
@@ -39,44 +36,6 @@ WHERE usename = session_user AND datname = current_database() AND application_na
 
 Their commits may still be waiting for a replica, and so hold locks on the table.
 """
-
-
-class ExternalCluster(ManagedCluster):
-    """Attached servers under an external manager, as returned by `labkit.up(manager="external")`.
-
-    labkit cannot query that manager, so the roles come from the servers themselves. Role changes are refused.
-    """
-
-    manager = "external"
-
-    def __init__(self, attached: Cluster) -> None:
-        super().__init__(attached, {}, (), None)
-        self._attached = attached
-
-    def primary(self) -> Node:
-        """Return the only node that is not in recovery. Raises ClusterError if there is none, or more than one."""
-        return self._attached.primary()
-
-    def members(self) -> list[ClusterMember]:
-        return [ClusterMember(name, role, "answers") for name, role in self.roles().items() if role]
-
-    def check_may_be_changed(self, verb: Operation) -> NoReturn:
-        reason = f"cluster {self.name} belongs to others: it cannot be {verb} from here"
-        raise ClusterError(reason, remedy=make_text_remedy("ask its owner"))
-
-    def _switch_over(self, to: str, deadline_s: float) -> str:  # noqa: ARG002
-        self.check_may_be_changed(Operation.SWITCHOVER)
-
-    def start_agent(self, node: str) -> None:  # noqa: ARG002
-        self.check_may_be_changed(Operation.START_AGENT)
-
-    def _parse_failover_logs(self) -> list[FailoverLogEntry]:
-        return []
-
-    def _describe_health_problem(self) -> str:
-        roles = list(self.roles().values())
-        is_healthy = roles.count("primary") == 1 and None not in roles
-        return "" if is_healthy else "not all nodes respond, or there is not exactly one primary"
 
 
 def attach_cluster(name: str) -> Cluster:

@@ -26,7 +26,6 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.failover import logical_slots
 from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
-from labkit.ha.managers.named_node import NamedNode
 
 if TYPE_CHECKING:
     from labkit.clusters.relays.control import Relays
@@ -156,10 +155,9 @@ class ManagedCluster(Cluster):
         """Raise ClusterError: the manager itself promotes a replica when the primary fails."""
         raise self.build_role_change_error(Operation.FAILOVER)
 
-    def switchover(self, to: Node | str | None = "", deadline_s: float = 60.0) -> NamedNode:
+    def switchover(self, to: Node | str | None = "", deadline_s: float = 60.0) -> Node:
         """Have the manager switch over to `to`, or to a node of its choice. Return the new primary.
 
-        The result also works as a string, the node's name.
         Raises ClusterError with the manager's message if it refuses, and WaitTimeout if it takes too long.
         """
         with self._operation("switchover"):
@@ -169,7 +167,7 @@ class ManagedCluster(Cluster):
             new = self._switch_over(self.node(to).name if isinstance(to, Node) else to or "", deadline_s)
         for old, old_slots in slots.items():
             logical_slots.warn_about_lost_slots(old_slots, old, self.node(new))
-        return NamedNode(self.node(new))
+        return self.node(new)
 
     @abstractmethod
     def _switch_over(self, to: str, deadline_s: float) -> str: ...

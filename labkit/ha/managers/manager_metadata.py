@@ -58,7 +58,6 @@ class ManagerMetadata:
         title: the display name.
         presets: name -> a set of timings. `default` has the manager's defaults, `fastest` the shortest that it accepts.
         min_timings: timing -> its minimum value.
-        majors: the PostgreSQL major versions that the manager is packaged for; empty for all that labkit supports.
         store: where the manager keeps its state: etcd, a monitor, or the database itself.
         why_timings_invalid: a function that checks the combination of timings, and returns the problem or "".
         why_sync_unsupported: a function that checks a synchronous replication setting for a number of replicas, and
@@ -73,7 +72,6 @@ class ManagerMetadata:
     store: str
     presets: Mapping[str, TimingPreset]
     min_timings: Mapping[str, int] = field(default_factory=dict)
-    majors: tuple[int, ...] = ()
     why_timings_invalid: Callable[[Mapping[str, int]], str] | None = None
     why_sync_unsupported: Callable[[SyncReplicationSetting, int], str] = lambda _mode, _replicas: ""
     missing_components: Mapping[str, str] = field(default_factory=dict)
@@ -291,7 +289,6 @@ PG_AUTO_FAILOVER = ManagerMetadata(
         FASTEST_PRESET: _build_pg_auto_failover_preset(1000, 1000, 1, 500, 3000, 2000, 1000, 2),
     },
     min_timings=dict.fromkeys(_build_pg_auto_failover_preset(1, 1, 1, 1, 1, 1, 1, 1).timings, 1),
-    majors=(15,),
     why_sync_unsupported=_validate_pg_auto_failover_sync,
 )
 REPMGR = ManagerMetadata(
@@ -305,7 +302,6 @@ REPMGR = ManagerMetadata(
         FASTEST_PRESET + FENCED_SUFFIX: _add_repmgr_fencing(_REPMGR_FASTEST, check_s=1, timeout_s=1, sender_ms=2000),
     },
     min_timings={"monitor_interval_secs": 1, "child_nodes_check_interval": 1, "wal_sender_timeout": 1},
-    majors=(15,),
     missing_components={"store": "repmgr keeps its state in the database itself"},
     can_grow=True,
 )

@@ -23,15 +23,8 @@ from labkit.errors import ClusterError
 from labkit.ha.temporary.cluster import HBA_ANY_ROLE, TemporaryCluster, give_database_to_app
 from labkit.ha.temporary.data_directory_snapshots import BackgroundDeletionFolder
 
-DEFAULT_SETTINGS = {
-    # Keep PostgreSQL's default, `on`, so that a killed server loses no acknowledged commit.
-    "synchronous_commit": "on",
-    # fsync matters only if the machine crashes, which ends the test anyway.
-    "fsync": "off",
-    "shared_buffers": "32MB",
-    "wal_retrieve_retry_interval": "50ms",
-}
-"""PostgreSQL settings for test clusters. They override configs/postgresql/, which is tuned for benchmarks."""
+DEFAULT_SETTINGS = {"shared_buffers": "32MB", "wal_retrieve_retry_interval": "50ms"}
+"""PostgreSQL settings for temporary clusters. They override configs/postgresql/, which is tuned for benchmarks."""
 passwords: set[str] = set()
 """The passwords of all temporary clusters of this process: the pytest plugin keeps them out of its reports."""
 
@@ -45,10 +38,7 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str | float] | None = N
             new = c.failover()
 
     The cluster has its own name and ports. It is deleted at the end, even if this process is killed. `settings` are
-    PostgreSQL settings for every node.
-
-    The defaults suit tests, and differ from those of `labkit.up()`: fsync = off, synchronous_commit = on and
-    shared_buffers = 32MB. To measure commits, pass `settings={"fsync": "on"}`; otherwise the run has a warning.
+    PostgreSQL settings for every node. Unlike `labkit.up()`, it has shared_buffers = 32MB by default.
 
     Raises BadInput for invalid arguments, ClusterError if the cluster cannot be started, or ProviderUnavailable if this
     machine cannot run servers.

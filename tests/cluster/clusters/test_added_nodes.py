@@ -44,7 +44,6 @@ def test_copy_of_a_replica_becomes_a_member_under_its_own_name(make_cluster: Mak
     primary, replica = cluster.nodes
     record = paths.clusters_folder() / "own" / "cluster.json"
     record_before = record.read_text()
-    assert "added" not in record_before
     cluster.synchronous("ANY", 1)
     cluster.delay(replica, 1)
     node = cluster.add_node("extra")
@@ -131,7 +130,8 @@ def test_restored_server_reports_a_missed_target_and_leaves_its_source_alone(mak
     primary.configure({"archive_command": f"cp %p {archive}/missing/%f"})
     with pytest.raises(ClusterError, match="No such file"):
         cluster.wait_for_archive()
-    primary.configure({"archive_command": f"cp %p {archive}/%f", "synchronous_standby_names": "pg1"})
+    absent_standby = {"synchronous_standby_names": "pg1", "synchronous_commit": "local"}
+    primary.configure({"archive_command": f"cp %p {archive}/%f", **absent_standby})
     back_up(restored, primary)
     assert not labkit.up("own", replicas=0).node("restored").control.running()
     primary.sql("CREATE TABLE orders AS SELECT generate_series(1, 100) AS id")

@@ -169,7 +169,7 @@ def test_kill_ends_the_process_tree_and_the_server_recovers_on_restart(make_clus
     server = control(made, "pg1")
     with node.connect() as connection:
         connection.execute("CREATE TABLE kept AS SELECT 1 AS id")
-    made.wait_for_catchup(20)  # with synchronous_commit off, the newest commit may be lost in a crash
+    made.wait_for_catchup(20)
     idle = [node.connect() for _ in range(5)]
     postmaster = processes.find_postmaster(server.state.data_directory)
     assert postmaster is not None

@@ -296,7 +296,7 @@ def test_lost_passwords_are_reported_and_nothing_is_deleted(containers: Cluster)
     file = paths.data_folder() / "docker" / NAME / "passwords"
     kept = file.rename(file.with_name("aside"))
     try:
-        with pytest.raises(ClusterError, match=r"passwords of cluster .* are gone"):
+        with pytest.raises(ClusterError, match="has lost its passwords"):
             DockerProvider().up(ClusterSpec(name=NAME, replicas=1))
     finally:
         kept.rename(file)

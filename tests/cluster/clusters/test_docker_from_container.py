@@ -8,7 +8,6 @@ import pytest
 from fixtures.lab_container import LabContainer
 from fixtures.optional_programs import needs
 
-from labkit.clusters.providers.docker.provider import DockerProvider
 from labkit.clusters.system import local_ports
 from labkit.course.labs.own_stack.example_stack import compose_example
 
@@ -94,7 +93,7 @@ def test_a_cluster_keeps_its_urls_through_faults_and_leaves_nothing_behind(lab_c
         assert not list_leftovers(name)
     finally:
         (configs / "replica/postgresql.conf").write_bytes(original)
-        DockerProvider().down(name, purge=True)
+        lab_container.execute("labkit", "down", "--provider=docker", f"--name={name}", "--purge")
 
 
 def find_two_free_ports() -> str:

@@ -61,7 +61,7 @@ def test_primary_and_replica_config_files_have_the_same_settings() -> None:
         for role in ("primary", "replica")
     }
     assert read["primary"] == read["replica"]
-    assert read["primary"]["synchronous_commit"] == "off"
+    assert read["primary"]["synchronous_commit"] == "on"
     assert read["primary"]["fsync"] == read["primary"]["full_page_writes"] == "on"
 
 

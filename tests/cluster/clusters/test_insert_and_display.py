@@ -2,8 +2,8 @@
 
 import datetime as dt
 import enum
-import os
-import random
+import io
+import re
 import signal
 import threading
 import uuid
@@ -16,7 +16,6 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 from bs4 import BeautifulSoup
-from fixtures.date_texts import sample_date_text
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from psycopg.types.json import Jsonb
@@ -252,43 +251,9 @@ def date_order(node, request):
     node.sql("ALTER ROLE CURRENT_USER RESET DateStyle")
 
 
-READ_TIME = """CREATE FUNCTION pg_temp.read_time(written text, date_order text) RETURNS timestamptz AS $$
-BEGIN
-    PERFORM set_config('DateStyle', date_order, true);
-    RETURN written::timestamptz;
-EXCEPTION WHEN data_exception THEN
-    RETURN NULL;
-END $$ LANGUAGE plpgsql"""
-
-
-def read_on_server(node, texts, orders):
-    """Return each text's timestamptz, as ISO text, under its own DateStyle order; None if the server refuses it."""
-    with node.connect() as connection:
-        connection.execute(READ_TIME)
-        query = "SELECT pg_temp.read_time(t, o)::text FROM unnest(%s::text[], %s::text[]) AS given (t, o)"
-        return [time for (time,) in connection.execute(query, [texts, orders])]
-
-
-def choose_documented_order(date, server_order):
-    is_year_first = server_order == "YMD" and date.has_short_year
-    return server_order if is_year_first else date.dotted_order or server_order
-
-
-@pytest.mark.parametrize("seed", range(int(os.environ.get("LABKIT_DATE_SEEDS", "1"))))
-def test_date_that_the_server_accepts_keeps_its_value_unless_it_is_dotted(node, date_order, seed):
-    rng = random.Random(seed)
-    dates = [sample_date_text(rng) for _ in range(4000)]
-    texts, orders = [date.text for date in dates], [choose_documented_order(date, date_order) for date in dates]
-    times = read_on_server(node, texts, orders)
-    expected = {text: time for text, time in zip(texts, times, strict=True) if time}
-    assert len(expected) > 1000
-    alone = list(expected)[:150]  # In a long column, one month-first date keeps the others from being read day first.
-    stored_alone = round_trip(node, [("timestamptz", pd.Series([text])) for text in alone], "::text")
-    assert dict(zip(alone, stored_alone, strict=True)) == {text: [expected[text]] for text in alone}
-    for dotted_order in ("DMY", "MDY"):
-        column = [date.text for date in dates if date.text in expected and date.dotted_order in (None, dotted_order)]
-        (stored,) = round_trip(node, [("timestamptz", pd.Series(column))], "::text")
-        assert dict(zip(column, stored, strict=True)) == {text: expected[text] for text in column}
+def list_advice(error):
+    """Return the code that an error's message suggests."""
+    return re.findall(r"`(.+?)`", str(error.value))
 
 
 @pytest.mark.usefixtures("date_order")
@@ -296,12 +261,6 @@ def test_date_may_end_with_a_dot(node, caplog):
     texts = ["17.11.1985.", "17.11.85.", "17. 11. 1985.", "11.17.1985."]
     columns = [("timestamp", pd.Series([text, f"{text} 10:30"])) for text in texts]
     assert round_trip(node, columns, "::text") == [["1985-11-17 00:00:00", "1985-11-17 10:30:00"]] * len(texts)
-    assert not caplog.records
-
-
-def test_date_with_a_month_name_has_no_part_in_the_order_of_its_column(node, caplog):
-    texts = pd.Series(["17/11/1985", "Mar 15 05 -03", "Mar 05 15 0905", "\tMar 5 03 -04"])
-    assert round_trip(node, [("date", texts)], "::text") == [["1985-11-17", "2005-03-15", "2015-03-05", "2003-03-05"]]
     assert not caplog.records
 
 
@@ -327,22 +286,23 @@ def test_ambiguous_dotted_dates_are_read_day_first(node, dtype):
     node.sql("DROP DOMAIN IF EXISTS birthday CASCADE; CREATE DOMAIN birthday AS date")
     cases = [
         ("birthday", "05.03.1990", dt.date(1990, 3, 5)),
-        ("date", "5.3.69", dt.date(2069, 3, 5)),
+        ("date", "5.3.09", dt.date(2009, 3, 5)),
         ("date", None, None),
         ("timestamp(0)", "05.03.70 9:07", dt.datetime(1970, 3, 5, 9, 7)),
         ("timestamp", "5.3.1990, 09:07:01.5", dt.datetime(1990, 3, 5, 9, 7, 1, 500_000)),
         ("timestamptz", "05.03.1990T09:07+03", dt.datetime(1990, 3, 5, 6, 7, tzinfo=dt.UTC)),
-        ("timestamptz", "05.03.1990-03", dt.datetime(1990, 3, 5, 3, tzinfo=dt.UTC)),
+        ("date[]", "{05.03.1990,1990-05-03}", [dt.date(1990, 3, 5), dt.date(1990, 5, 3)]),
         ("text", "05.03.1990", "05.03.1990"),
     ]
     columns = [(sql_type, pd.Series([None, text], dtype=dtype)) for sql_type, text, _ in cases]
     assert round_trip(node, columns) == [[None, stored] for _, _, stored in cases]
 
 
-@pytest.mark.parametrize("text", ["17.03.1990-09:15", "17.03.1990-0915"])
+@pytest.mark.parametrize("text", ["17.03.1990-09:15", "17/03/1990-0915"])
 def test_time_after_a_hyphen_is_not_made_an_offset(node, text):
-    with pytest.raises(labkit.ClusterError, match="nothing was inserted"):
+    with pytest.raises(BadInput, match="a space before a time"):
         round_trip(node, [("timestamp", pd.Series([text]))])
+    assert round_trip(node, [("timestamp", pd.Series([text.replace("-", " ")]))], "::text") == [["1990-03-17 09:15:00"]]
 
 
 def test_dotted_dates_may_be_mixed_with_other_dates(node):
@@ -354,48 +314,95 @@ def test_dotted_dates_may_be_mixed_with_other_dates(node):
 def test_last_row_can_decide_or_contradict_the_order_of_dates(node):
     texts = ["05.03.1990"] * 20_000 + ["05.13.1990"]
     assert round_trip(node, [("date", pd.Series(texts))], "::text") == [["1990-05-03"] * 20_000 + ["1990-05-13"]]
-    with pytest.raises(BadInput, match=r"13\.05\.90.*row 0, column c0.*05\.13\.1990.*row 20001"):
+    with pytest.raises(BadInput, match=r"row 0, column c0.*13\.05\.90.*row 20001.*05\.13\.1990"):
         round_trip(node, [("date", pd.Series(["13.05.90", *texts]))])
     assert node.sql("TABLE trip").empty
 
 
 @pytest.mark.parametrize("text", ["31.02.1990", "02.31.1990", "13.13.1990", "00.03.1990", "05.03.1990.1", ""])
-def test_impossible_date_is_refused_without_a_warning(node, text, caplog):
+def test_impossible_date_is_located(node, text):
     with pytest.raises(ClusterError, match="row 2, column c0"):
-        round_trip(node, [("date", pd.Series(["05.03.1990", "05/03/1990", text]))])
+        round_trip(node, [("date", pd.Series(["05.03.1990", "17/03/1990", text]))])
+
+
+def test_impossible_date_is_located_among_many_distinct_dates(node):
+    texts = [*pd.date_range("1950-01-01", periods=12_000).strftime("%d/%m/%Y"), "31/02/1990"]
+    with pytest.raises(ClusterError, match="row 12000, column c0"):
+        round_trip(node, [("date", pd.Series(texts))])
+
+
+UNDOTTED_DATES = [
+    ("date", "05/03/07"),
+    ("timestamp", "5-3-07 10:00"),
+    ("date[]", "{05/03/07}"),
+    ("daterange", "[05/03/07,)"),
+]
+
+
+@pytest.mark.parametrize(("sql_type", "text"), UNDOTTED_DATES)
+def test_date_style_of_the_user_decides_undotted_dates(node, date_order, caplog, sql_type, text):
+    ((stored,),) = round_trip(node, [(sql_type, pd.Series([text]))], "::text")
+    assert {"MDY": "2007-05-03", "DMY": "2007-03-05", "YMD": "2005-03-07"}[date_order] in stored
     assert not caplog.records
 
 
+def test_only_a_date_style_that_the_user_configured_decides(lab_data):
+    del lab_data
+    with labkit.cluster(replicas=0, settings={"DateStyle": "ISO, MDY"}) as cluster:
+        assert round_trip(cluster.primary(), [("date", pd.Series(["05/03/1990"]))]) == [[dt.date(1990, 5, 3)]]
+
+
+def test_undotted_dates_that_fit_both_orders_are_refused_in_one_message(node):
+    with pytest.raises(BadInput) as error:
+        round_trip(node, [(sql_type, pd.Series([None, text])) for sql_type, text in UNDOTTED_DATES])
+    assert len(error.value.problems) == len(UNDOTTED_DATES)
+    assert all(f"row 1, column c{number}" in problem for number, problem in enumerate(error.value.problems))
+    assert node.sql("TABLE trip").empty
+
+
 @pytest.mark.parametrize(
-    ("sql_type", "text"),
-    [("date", "05/03/07"), ("timestamp", "5-3-07 10:00"), ("date[]", "{05.03.07}"), ("daterange", "[05.03.07,)")],
+    ("text", "year", "time"),
+    [("05/03/1990", 1990, "00:00"), ("5-3-72 9:07", 1972, "09:07"), ("5/3/1990 9:07:00 PM", 1990, "21:07")],
 )
-def test_date_style_decides_other_dates_with_one_warning(node, date_order, caplog, sql_type, text):
-    ((stored, _),) = round_trip(node, [(sql_type, pd.Series([text, text]))], "::text")
-    assert {"MDY": "2007-05-03", "DMY": "2007-03-05", "YMD": "2005-03-07"}[date_order] in stored
-    (warning,) = caplog.messages
-    assert all(part in warning for part in ("c0", text, date_order))
+def test_advice_for_ambiguous_dates_stores_either_order(node, text, year, time):
+    column = pd.Series([text, None])
+    with pytest.raises(BadInput) as error:
+        round_trip(node, [("timestamp", column)])
+    converted = [("timestamp", eval(call, {"pd": pd, "column": column})) for call in list_advice(error)]
+    assert round_trip(node, converted, "::text") == [[f"{year}-{day} {time}:00", None] for day in ("03-05", "05-03")]
 
 
-def test_dotted_date_with_a_short_year_is_year_first_only_under_ymd(node, date_order, caplog):
+@pytest.mark.parametrize(
+    ("texts", "first_dates"),
+    [
+        (["24-03-05", "24-11-20"], ["2005-03-24", "2024-03-05"]),
+        (["24-03-05", "24-11-28"], ["2005-03-24", "2024-03-05"]),
+        (["24-Mar-05"], ["2005-03-24", "2024-03-05"]),
+        (["11/03/05 10:30"], ["2005-03-11", "2005-11-03", "2011-03-05"]),
+    ],
+)
+def test_dates_that_may_be_year_first_are_refused_with_each_format_that_fits(node, texts, first_dates):
+    column = pd.Series(texts)
+    with pytest.raises(BadInput, match="year first") as error:
+        round_trip(node, [("date", column)])
+    calls = [call for call in list_advice(error) if "format=" in call]
+    converted = [("date", eval(call, {"pd": pd, "column": column})) for call in calls]
+    assert [dates[0] for dates in round_trip(node, converted, "::text")] == first_dates
+
+
+def test_column_that_fits_only_year_first_is_read_year_first(node):
+    assert round_trip(node, [("date", pd.Series(["24-03-05", "85-11-17"]))], "::text") == [["2024-03-05", "1985-11-17"]]
+    with pytest.raises(ClusterError, match="row 1, column c0"):
+        round_trip(node, [("date", pd.Series(["85-11-17", "85-02-30"]))])
+
+
+def test_dotted_date_with_a_short_year_is_year_first_only_under_ymd(node, date_order):
     stored = round_trip(node, [("date", pd.Series(["05.03.07"]))], "::text")
-    (warning,) = caplog.messages
     assert stored == [["2005-03-07" if date_order == "YMD" else "2007-03-05"]]
-    assert ("year first" if date_order == "YMD" else "read day first") in warning
 
 
 @pytest.mark.usefixtures("date_order")
-def test_dotted_dates_that_fit_both_orders_warn_until_the_order_is_stated(node, caplog):
-    texts = pd.Series(["03.03.1990", "03.05.1990", "11.02.1985"])
-    assert round_trip(node, [("date", texts)], "::text") == [["1990-03-03", "1990-05-03", "1985-02-11"]]
-    stated = pd.to_datetime(texts, format="%m.%d.%Y")
-    assert round_trip(node, [("date", stated)], "::text") == [["1990-03-03", "1990-03-05", "1985-11-02"]]
-    (warning,) = caplog.messages
-    assert all(part in warning for part in ("c0", "03.05.1990", "pd.to_datetime"))
-
-
-@pytest.mark.usefixtures("date_order")
-def test_column_that_the_server_would_refuse_is_read_day_first(node, caplog):
+def test_column_that_fits_only_day_first_is_read_day_first(node, caplog):
     days = list(pd.date_range("1992-01-01", "1992-12-31").date)
     forms = ["{0:%d/%m/%Y}", "{0.day}-{0.month}-{0.year}", "{0:%d %m %Y}", "{0:%d. %m. %Y}", "{0:%d/%m/%y} 10:30"]
     columns = [("date", pd.Series(map(form.format, days))) for form in [*forms, "{0:%d.%m.%y}"]]
@@ -403,14 +410,8 @@ def test_column_that_the_server_would_refuse_is_read_day_first(node, caplog):
     assert not caplog.records
 
 
-def test_refused_dates_that_also_fit_year_first_cause_a_warning(node, caplog):
-    stored = round_trip(node, [("date", pd.Series(["24/01/15", "24/02/03"]))], "::text")
-    (warning,) = caplog.messages
-    assert (stored, "year first" in warning) == ([["2015-01-24", "2003-02-24"]], True)
-
-
 def test_slashed_dates_in_both_orders_are_refused(node):
-    with pytest.raises(ClusterError, match="row 1, column c0"):
+    with pytest.raises(BadInput, match=r"row 1, column c0.*month first.*row 0, column c0.*day first"):
         round_trip(node, [("date", pd.Series(["05/13/1990", "17/11/1985"]))])
 
 
@@ -422,25 +423,32 @@ def test_slashed_dates_in_both_orders_are_refused(node):
         *("{0:%y%m%d}", "{0:%y%m%d}T103000", "10:30 {0:%b %d %y} +0300", "{0:%m/%d/%y} 10:30:00.{0:%Y}"),
     ],
 )
-def test_two_digit_year_warns_only_if_it_is_in_the_future(node, form, caplog):
+def test_two_digit_year_is_refused_only_if_it_is_in_the_future(node, form):
     past = [dt.date(1970, 11, 17), dt.date(2005, 11, 17), dt.date.today() - dt.timedelta(days=1)]
     assert round_trip(node, [("date", pd.Series(map(form.format, past)))]) == [past]
-    assert not caplog.records
-    future = dt.date(2065, 3, 5)
-    assert round_trip(node, [("date", pd.Series([None, *map(form.format, [*past, future])]))])[0][-1] == future
-    (warning,) = caplog.messages
-    assert all(part in warning for part in ("c0", form.format(future), "2065"))
+    with pytest.raises(BadInput, match=r"row 4, column c0.* 1965 or 2065"):
+        round_trip(node, [("date", pd.Series([None, *map(form.format, [*past, dt.date(2065, 3, 5)])]))])
 
 
-def test_future_date_warns_only_if_its_year_lacks_four_digits(node, caplog):
-    texts = ["20650320", "2065-03-20", "03/20/2065", "Mar 20, 2065", "20.03.2065"]
+@pytest.mark.parametrize("form", ["{0:%d.%m.%y}", "{0:%m/%d/%y} 10:30", "{0:%d-%b-%y}"])
+def test_advice_for_two_digit_years_stores_past_dates(node, form):
+    days = [dt.date(year, 11, 17) for year in (1965, 1969, 1972, 2005)]
+    column = pd.Series(map(form.format, days))
+    with pytest.raises(BadInput) as error:
+        round_trip(node, [("date", column)])
+    for call in list_advice(error):
+        column = eval(call, {"pd": pd, "column": column})
+    assert round_trip(node, [("date", column)]) == [days]
+
+
+def test_future_date_is_refused_only_if_its_year_lacks_four_digits(node):
+    texts = ["20650320", "2065-03-20", "03/20/2065", "Mar 20, 2065", "3.20.2065"]
     assert round_trip(node, [("date", pd.Series(texts))], "::text") == [["2065-03-20"] * 5]
     round_trip(node, [("timestamp", pd.Series(["infinity", "tomorrow"]))], "::text")
-    assert not caplog.records
-    short_years = pd.Series(["Mar\t5 90"] * 10_001 + [620620])  # The last date's digits contain 2062.
-    assert round_trip(node, [("date", short_years)], "::text")[0][-1] == "2062-06-20"
-    (warning,) = caplog.messages
-    assert "'620620' was read as a date in 2062" in warning
+    # The digits of 620620 contain 2062.
+    for sql_type, value in [("date", 620620), ("date[]", ["Mar\t5 90", "20.06.62"]), ("daterange", "[1.1.90,20.6.62)")]:
+        with pytest.raises(BadInput, match="1962 or 2062"):
+            round_trip(node, [(sql_type, pd.Series([value]))])
 
 
 def test_dates_with_only_one_reading_cause_no_warning(node, caplog):
@@ -469,13 +477,54 @@ def test_header_may_differ_in_case_and_spaces_if_it_is_unambiguous(node):
         assert connection.execute("TABLE headers").fetchall() == [(dt.date(1990, 3, 5), "Анна", 1, 2)] * 3
 
 
-def test_index_with_a_similar_name_is_left_out_with_a_warning(node, caplog):
+def test_index_is_matched_like_a_column(node):
     node.sql("CREATE TABLE numbered (id serial, name text)")
-    rows = pd.DataFrame({"ID": [7], "name": ["Ann"]}).set_index("ID")
-    node.insert("numbered", rows)
-    node.insert("numbered", rows.reset_index())
-    assert node.sql("TABLE numbered").id.tolist() == [1, 7]
-    assert caplog.text.count("reset_index()") == 1
+    node.insert("numbered", pd.DataFrame({" ID": [7], "name": ["Ann"]}).set_index(" ID"))
+    assert node.sql("TABLE numbered").id.tolist() == [7]
+
+
+@pytest.mark.parametrize("sql_type", ["text", "numeric", "bigint"])
+@pytest.mark.parametrize("dtype", [float, "float32", "Float64", object])
+def test_float_that_has_lost_digits_is_refused(node, sql_type, dtype):
+    with pytest.raises(BadInput, match=r"row 2, column c0.*lost"):
+        round_trip(node, [(sql_type, pd.Series([1.0, None, -1234567890123456789.0], dtype=dtype))])
+
+
+def test_advice_for_lost_digits_stores_the_exact_or_the_rounded_value(node):
+    node.sql("CREATE TABLE accounts (id numeric, name text)")
+    text = "id,name\n1234567890123456789,Ann\n,Bob\n"
+    rows = pd.read_csv(io.StringIO(text))
+    with pytest.raises(BadInput) as error:
+        node.insert("accounts", rows)
+    exact, rounded = (
+        eval(call, {"pd": pd, "file": io.StringIO(text), "column": rows.id}) for call in list_advice(error)
+    )
+    node.insert("accounts", exact)
+    node.insert("accounts", rows.assign(id=rounded))
+    stored = node.sql("SELECT id::text FROM accounts WHERE id IS NOT NULL").id.tolist()
+    assert stored == ["1234567890123456789", str(int(Decimal(str(float(rows.id[0])))))]
+
+
+@pytest.mark.parametrize("options", [{}, {"keep_default_na": False}, {"index_col": "ID"}, {"dtype": "category"}])
+def test_empty_rows_are_skipped_with_a_notice(node, caplog, options):
+    node.sql("DROP TABLE IF EXISTS members; CREATE TABLE members (id int UNIQUE, name text)")
+    rows = pd.read_csv(io.StringIO("ID,name\n,\n1,Ann\n, \n2,\n,\n"), **options)
+    node.insert("members", rows)
+    assert node.sql("TABLE members").id.tolist() == [1, 2]
+    (notice,) = caplog.messages
+    assert "skipped 3 rows" in notice
+    with pytest.raises(ClusterError, match=r"row 1(\.0)?: duplicate|iloc\[1\]"):
+        node.insert("members", rows)
+
+
+@pytest.mark.parametrize("text", ["id;name\n1;Ann", "id\tname\n1\tAnn", "id|name\n1|Ann", "sep=;\nid;name\n1;Ann"])
+def test_advice_for_another_separator_loads_the_file(node, text):
+    node.sql("DROP TABLE IF EXISTS members; CREATE TABLE members (id int, name text)")
+    with pytest.raises(BadInput) as error:
+        node.insert("members", pd.read_csv(io.StringIO(text)))
+    (call,) = list_advice(error)
+    node.insert("members", eval(call, {"pd": pd, "file": io.StringIO(text)}))
+    assert node.sql("TABLE members").to_numpy().tolist() == [[1, "Ann"]]
 
 
 @pytest.mark.parametrize(
@@ -485,33 +534,42 @@ def test_index_with_a_similar_name_is_left_out_with_a_warning(node, caplog):
         ("bigserial", ["10", "9"], 11),
         ("int GENERATED ALWAYS AS IDENTITY", [1.0], 2),
         ("int GENERATED BY DEFAULT AS IDENTITY (INCREMENT -1)", [-1, -2], -3),
+        ("int GENERATED BY DEFAULT AS IDENTITY (START 11 INCREMENT 2)", [9, 11, 14], 15),
+        ("int GENERATED BY DEFAULT AS IDENTITY (START 100)", [1, 2], 100),
+        ("serial", [5, 2**31 - 1], 6),
+        ("serial", [], 1),
+        ("numeric DEFAULT nextval('shared')", [7], 8),
     ],
 )
-def test_explicit_ids_warn_with_the_statement_that_advances_the_sequence(node, caplog, definition, ids, next_id):
+def test_explicit_ids_advance_the_sequence(node, caplog, definition, ids, next_id):
     table = '"Ann\'s 100%"'
+    node.sql("CREATE SEQUENCE IF NOT EXISTS shared")
     node.sql(f'DROP TABLE IF EXISTS {table}; CREATE TABLE {table} ("Id %" {definition} PRIMARY KEY, age int)')
     node.insert(table, pd.DataFrame({"Id %": ids, "age": 1}))
-    (warning,) = caplog.messages
-    assert node.sql("SELECT last_value FROM pg_sequences WHERE sequencename LIKE 'Ann%'").last_value.isna().all()
-    node.sql(warning[warning.index("SELECT") :])
     assert node.sql(f"INSERT INTO {table} DEFAULT VALUES RETURNING *").iloc[0, 0] == next_id
-
-
-def test_ids_that_the_sequence_will_not_generate_cause_no_warning(node, caplog):
-    node.sql("CREATE TABLE odd (id int GENERATED BY DEFAULT AS IDENTITY (START 11 INCREMENT 2), age int)")
-    for rows in ({"age": [11]}, {"id": [9, 11, 14]}, {"id": []}):
-        node.insert("odd", pd.DataFrame(rows))
     assert not caplog.records
 
 
-def test_unreadable_sequence_and_notices_of_triggers_are_skipped(node, caplog):
+def test_only_the_inserted_rows_advance_the_sequence_of_a_partitioned_table(node):
     node.sql("""
-        CREATE TABLE guarded (id serial); REVOKE ALL ON SEQUENCE guarded_id_seq FROM labkit_app;
+        CREATE TABLE parts (id serial) PARTITION BY RANGE (id); CREATE TABLE part PARTITION OF parts DEFAULT;
+        INSERT INTO parts VALUES (999999)""")
+    for table, key in [("parts", 5), ("part", 50)]:
+        node.insert(table, pd.DataFrame({"id": [key]}))
+        assert node.sql("SELECT nextval('parts_id_seq')").iloc[0, 0] == key + 1
+
+
+def test_sequence_without_privileges_is_refused_with_the_grant(node, caplog):
+    node.sql("""
+        CREATE TABLE guarded (id serial);
         CREATE FUNCTION complain() RETURNS trigger AS $$ BEGIN RAISE WARNING 'no'; RETURN NEW; END $$ LANGUAGE plpgsql;
         CREATE TRIGGER complain BEFORE INSERT ON guarded FOR EACH ROW EXECUTE FUNCTION complain()""")
     with node.connect("app") as connection:
+        with pytest.raises(ClusterError, match="nothing was inserted") as error:
+            insert_frame(connection, "guarded", pd.DataFrame({"id": [1]}), node.name)
+        node.sql(*list_advice(error))
         insert_frame(connection, "guarded", pd.DataFrame({"id": [1]}), node.name)
-    assert node.sql("TABLE guarded").id.tolist() == [1]
+    assert node.sql("INSERT INTO guarded DEFAULT VALUES; TABLE guarded").id.tolist() == [1, 2]
     assert not caplog.records
 
 

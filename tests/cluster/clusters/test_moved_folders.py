@@ -7,6 +7,7 @@ import subprocess
 from types import SimpleNamespace
 
 import psutil
+import psycopg
 import pytest
 from fixtures.clusters import data_in, folder_for_servers, in_memory
 from fixtures.command_line import invoke
@@ -125,7 +126,8 @@ def test_copy_has_its_own_archive_tablespace_and_subscription(home, capsys):
     primary, archive = original.primary(), original.directory("archive")
     primary.configure({"archive_command": f"cp %p {archive}/%f"})
     subscriber = original.add_node("subscriber", initdb=True)
-    subscriber.sql(f"CREATE TABLESPACE own LOCATION '{original.directory('tables')}'")
+    with psycopg.connect(subscriber.conninfo(), autocommit=True) as direct:
+        direct.execute(f"CREATE TABLESPACE own LOCATION '{original.directory('tables')}'")
     subscriber.sql("CREATE TABLE notes (id int) TABLESPACE own")
     primary.sql("CREATE PUBLICATION notes FOR TABLE notes")
     subscriber.sql(f"CREATE SUBSCRIPTION notes CONNECTION '{primary.conninfo()}' PUBLICATION notes")

@@ -6,6 +6,7 @@ import sys
 from types import SimpleNamespace
 
 import psutil
+import psycopg
 import pytest
 from fixtures.clusters import data_in, folder_for_servers, in_memory
 from fixtures.command_line import invoke
@@ -90,7 +91,8 @@ def test_renamed_folder_keeps_its_latest_rows_and_never_changes_the_old_data(hom
 
 def test_copies_are_independent_of_their_original(home):
     cluster, old = create_as_of_0_8()
-    cluster.primary().sql(f"CREATE TABLESPACE own LOCATION '{cluster.directory('tables')}'")
+    with psycopg.connect(cluster.primary().conninfo(), autocommit=True) as direct:
+        direct.execute(f"CREATE TABLESPACE own LOCATION '{cluster.directory('tables')}'")
     cluster.primary().sql("ALTER TABLE notes SET TABLESPACE own")
     labkit.down("lab")
     before = list_files(old)

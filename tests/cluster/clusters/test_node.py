@@ -60,7 +60,7 @@ def test_lsn_reports_write_receive_and_replay_positions(cluster: Cluster) -> Non
 
 def test_catching_up_includes_commits_that_are_not_yet_flushed(make_cluster: MakeCluster) -> None:
     # A sleepy WAL writer leaves asynchronous commits in memory, beyond what the server reports as written.
-    made = make_cluster(replicas=1, settings={"wal_writer_delay": "10s"})
+    made = make_cluster(replicas=1, settings={"synchronous_commit": "off", "wal_writer_delay": "10s"})
     with made.primary().connect() as writer, made.node("pg2").connect() as reader:
         writer.execute("CREATE TABLE counted (id int)")
         for number in range(1, 21):

@@ -11,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import psycopg
 import pytest
 from fixtures.clusters import from_scratch
 from fixtures.optional_programs import needs, postgres_19
@@ -187,7 +188,7 @@ def test_base_backup_with_a_tablespace_is_refused_before_data_is_deleted(ninetee
     create_private_node_folder(folder := server.state.folder / "space", server.account)
     with primary.session() as connection:
         connection.execute("SET synchronous_commit = local")
-        connection.execute(f"CREATE TABLESPACE space LOCATION '{folder}'")
+        psycopg.Cursor(connection).execute(f"CREATE TABLESPACE space LOCATION '{folder}'")  # as a direct client
         try:
             with pytest.raises(LabkitError, match=r"tablespaces \(space\)"):
                 EmbeddedProvider().rebuild_replica(NAME, replica.name)

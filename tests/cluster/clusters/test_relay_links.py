@@ -225,9 +225,8 @@ def test_blackhole_causes_a_tcp_timeout_and_loses_no_data_when_disabled() -> Non
         pairs = [(socket.create_connection(listener.getsockname()), listener.accept()[0]) for _ in range(2)]
     (impatient, to_impatient), (patient, to_patient) = pairs
     impatient.setsockopt(socket.IPPROTO_TCP, getattr(socket, "TCP_USER_TIMEOUT", 18), 300)
-    if not relay.can_blackhole_sockets():
+    if not relay.enable_blackhole(to_impatient):
         pytest.skip("the system lets no filter be attached to a TCP socket here: it takes Linux and CAP_NET_ADMIN")
-    assert relay.enable_blackhole(to_impatient)
     assert relay.enable_blackhole(to_patient)
     for each in (impatient, patient):
         each.settimeout(SOON_S)

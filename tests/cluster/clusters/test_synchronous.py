@@ -34,6 +34,13 @@ def test_each_replication_mode_change_is_reflected_in_sync_state(replicated: Clu
     assert replicated.synchronous("off", level="local", deadline_s=15) == {"pg2": "async", "pg3": "async"}
 
 
+def test_changing_the_replication_mode_keeps_the_default_synchronous_commit(replicated: Cluster) -> None:
+    before = [node.settings(["synchronous_commit"]) for node in replicated.nodes]
+    for mode in ("ANY 1", "off"):
+        replicated.synchronous(mode)
+        assert [node.settings(["synchronous_commit"]) for node in replicated.nodes] == before
+
+
 @pytest.mark.parametrize("k", [True, 1.5, "2"])
 def test_number_of_synchronous_standbys_must_be_an_integer(replicated: Cluster, k: object) -> None:
     with pytest.raises(BadInput, match="whole number"):

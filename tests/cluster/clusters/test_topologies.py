@@ -9,6 +9,7 @@ from matplotlib import pyplot
 import labkit
 from labkit import frames
 from labkit.analysis.charts.over_time import over_time
+from labkit.analysis.frames import node_outages
 from labkit.cli.clusters import _format_cluster_status, _read_status_to_print, read_cluster_status
 from labkit.clusters import node_log, sql
 from labkit.clusters.waiting import wait_until
@@ -129,7 +130,7 @@ def test_a_subscriber_lags_from_a_conflict_on_and_is_never_a_primary(make_cluste
     assert (len(primary.sql("TABLE healthy")), len(subscriber.sql("TABLE healthy"))) == (0, 1)
     roles = load.run.resources().groupby("node").role.agg(set).to_dict()
     assert roles == {"pg1": {"primary"}, "subscriber": {"subscriber"}, "empty": {"down"}}
-    assert not frames.node_outages.find_outages(load.run)
+    assert not node_outages.find_outages(load.run)
 
     subscriber.configure({"wal_retrieve_retry_interval": "200ms"})
     with pytest.raises(ClusterError):

@@ -227,7 +227,7 @@ def test_fenced_primary_restarts_as_a_replica_and_up_advises_failover(make_clust
         "primary": "pg2",
         "how": "pg_rewind",
         "mode": "async",
-        "level": "off",
+        "level": "on",
         "discarded_commits": 0,
         "kept": None,
     }

@@ -30,9 +30,9 @@ def sync_setting(node: Node) -> SyncReplicationSetting:
 def test_sync_setting_is_read_from_the_files_of_a_dead_server(make_each: MakeCluster) -> None:
     """The setting may be in labkit's own file, in that of `--set`, or in that of ALTER SYSTEM."""
     (pg1,) = make_each(replicas=0, settings={"synchronous_standby_names": "ANY 1 (pg2)"}).nodes
-    assert sync_setting(pg1) == SyncReplicationSetting("ANY", 1, "off")
+    assert sync_setting(pg1) == SyncReplicationSetting("ANY", 1, "on")
     fault_injection.inject_fault(pg1, "kill")
-    assert offline_state.read_sync_setting(pg1) == SyncReplicationSetting("ANY", 1, "off")
+    assert offline_state.read_sync_setting(pg1) == SyncReplicationSetting("ANY", 1, "on")
     pg1.control.start()
     pg1.wait_ready(30)
     pg1.configure({"synchronous_commit": "remote_write"})
@@ -59,7 +59,7 @@ def test_stopped_replica_is_detached_unless_a_config_file_sets_primary_conninfo(
 
 
 def test_quorum_is_not_proven_after_synchronous_commit_was_reset_on_the_primary(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(replicas=1)
+    cluster = make_cluster(replicas=1, settings={"synchronous_commit": "off"})
     pg1, pg2 = cluster.nodes
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     insert(pg1)
@@ -75,6 +75,30 @@ def test_quorum_is_not_proven_after_synchronous_commit_was_reset_on_the_primary(
     assert refused.exit_code == 2, refused.output
     assert "with 20 commits" in refused.stderr
     assert pg2.role() == "replica"
+
+
+def test_quorum_set_by_hand_loses_no_acknowledged_commit(own_cluster: Cluster) -> None:
+    pg1 = own_cluster.node("pg1")
+    for node in own_cluster.nodes:
+        node.configure({"synchronous_standby_names": "ANY 1 (pg1, pg2, pg3)", "wal_writer_delay": "10s"})
+    wait_until(lambda: set(pg1.sql("TABLE pg_stat_replication").sync_state) == {"quorum"}, 20, "the quorum")
+    pg1.sql("CREATE TABLE kept (id int)")
+    pg1.sql("INSERT INTO kept VALUES (1)")
+    pg1.kill()
+    assert rows(own_cluster.failover()) == 1
+    assert own_cluster.lost_commits == 0
+
+
+@pytest.mark.parametrize(("fault", "lost_commits"), [("kill", None), ("stop", 0)])
+def test_loss_is_unknown_after_a_crash_with_synchronous_commit_off(
+    make_cluster: MakeCluster, fault: str, lost_commits: int | None
+) -> None:
+    cluster = make_cluster(replicas=1, settings={"synchronous_commit": "off"})
+    pg1 = cluster.node("pg1")
+    pg1.sql("CREATE TABLE kept (id int)")
+    getattr(pg1, fault)()
+    cluster.failover()
+    assert (cluster.lost_commits, cluster.unreplicated_commits) == (lost_commits, lost_commits)
 
 
 def test_rejoin_restores_synchronous_standbys_at_a_level_that_waits_for_none(make_cluster: MakeCluster) -> None:
@@ -93,7 +117,7 @@ def test_sync_setting_made_only_on_the_primary_is_restored_after_rejoin(own_clus
     pg1.configure({"synchronous_standby_names": "ANY 1 (pg2, pg3)"})
     fault_injection.inject_fault(pg1, "kill")
     assert on_own("failover").exit_code == 0
-    assert "replication is ANY 1, off" in on_own("rejoin", "pg1").stdout
+    assert "replication is ANY 1, on" in on_own("rejoin", "pg1").stdout
 
 
 def stop_with_a_delay(cluster: Cluster) -> None:

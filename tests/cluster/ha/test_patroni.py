@@ -206,7 +206,7 @@ def test_switchover_promotes_the_requested_node_and_haproxy_follows(managed: Pat
             "HAProxy to know roles",
         )
         new = managed.switchover("pg3")
-        assert new == managed.leader() == managed.primary().name == "pg3"
+        assert new.name == managed.leader() == managed.primary().name == "pg3"
         assert new.role() == "primary"
         managed.wait_healthy()
         wait_until(

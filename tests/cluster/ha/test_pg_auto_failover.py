@@ -35,7 +35,7 @@ from labkit.ha.failover.surviving_replicas import survey_node
 from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET
-from labkit.ha.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
+from labkit.ha.managers.pg_auto_failover.cluster import FORMATION, PgAutoFailoverCluster
 from labkit.ha.managers.pg_auto_failover.manager import PgAutoFailoverManager
 from labkit.ha.managers.pg_auto_failover.monitor import EXTENSION
 
@@ -242,7 +242,9 @@ def test_replica_that_lags_too_far_is_not_promoted(cluster: PgAutoFailoverCluste
 @pytest.mark.before_release
 def test_priority_0_replica_passes_its_wal_to_the_promoted_node(cluster: PgAutoFailoverCluster) -> None:
     behind, ahead = cluster.replicas()
-    cluster.set_candidate_priorities({ahead.name: 0})
+    cluster._wait_for_stable_primary(time.monotonic() + 60)
+    cluster.monitor.query_value("SELECT pgautofailover.set_node_candidate_priority(%s, %s, 0)", FORMATION, ahead.name)
+    cluster._wait_for_stable_primary(time.monotonic() + 60)
     predicted, old = kill_primary(cluster, hold_back(cluster, [behind], 300, "fetched"), {ahead.name: 0})
     assert another_than(cluster, old.name).name == predicted == behind.name
     assert "fetched" in seen(behind)

@@ -31,7 +31,7 @@ import logging, os, sys, warnings, freezegun, labkit, psycopg, pytest
 def test_heavy_modules_are_not_imported(postgres_cluster):
     assert not {"pandas", "matplotlib"} & sys.modules.keys()
     assert len(postgres_cluster.nodes) == 1
-    assert postgres_cluster.primary().settings(["work_mem"]) == {"work_mem": "5MB"}
+    assert postgres_cluster.primary().settings(["work_mem", "fsync"]) == {"work_mem": "5MB", "fsync": "off"}
     with open("passwords", "w") as file:
         print(*(url.django()["PASSWORD"] for url in (postgres_cluster.url, postgres_cluster.admin_url)), file=file)
 

@@ -137,7 +137,7 @@ def test_repmgr_promotes_the_replica_that_labkit_predicts(cluster: RepmgrCluster
     behind, paused, never = cluster.replicas()
     set_priority(cluster, never, 0)
     stop_wal_receiver(behind)
-    assert cluster.switchover(old.name) == old.name, "it is primary already"
+    assert cluster.switchover(old.name).name == old.name, "it is primary already"
     with pytest.raises(ClusterError, match=r"switchover failed: .*not attached"):
         cluster.switchover(behind.name)
     with paused.session() as connection:

@@ -5,8 +5,10 @@ import subprocess
 import sys
 
 import psutil
+import pytest
 from fixtures.process_state import interrupt_process_start, is_gone
 
+from labkit._internal import progress
 from labkit.clusters.providers.embedded import creation
 from labkit.clusters.system import processes, procfs, server_account
 from labkit.clusters.waiting import wait_until
@@ -59,3 +61,19 @@ def test_search_of_a_folder_skips_other_processes_whose_command_line_macos_denie
         patch.setattr(psutil._psplatform.Process, "name", read_name)
         patch.setattr(psutil._psplatform.Process, "cmdline", deny)
         assert [process.pid for process in processes.find_processes_in_folder(tmp_path)] == [server.pid]
+
+
+def test_program_started_in_a_kernel_is_no_descendant_and_is_reaped(tmp_path, monkeypatch):
+    monkeypatch.setattr(progress, "get_kernel_shell", object)
+    account, log = server_account.get_current_account(), tmp_path / "log"
+    with pytest.raises(FileNotFoundError):
+        processes.launch_detached([str(tmp_path / "absent")], account, log, tmp_path)
+    command = ["/bin/sh", "-c", 'echo "$WORD"; exec sleep 60']
+    program = psutil.Process(processes.launch_detached(command, account, log, tmp_path, {"WORD": "started"}))
+    try:
+        assert psutil.Process() not in program.parents()
+        assert program.pid in processes.list_launched_orphans()
+        assert wait_until(log.read_text, 30, "the program's output") == "started\n"
+    finally:
+        program.kill()
+    wait_until(lambda: program.pid not in processes.list_launched_orphans(), 30, "the program to be reaped")

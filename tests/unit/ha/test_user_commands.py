@@ -41,9 +41,8 @@ def test_shell_commands_and_client_address_are_refused_from_parameter_files_and_
     assert re.search(f"{name}: .*not taken.*file", done.output)
     assert "hunter2" not in done.output
     cells = {"In": [f"# Parameters\n{name} = {OWN[name]!r}"], name: OWN[name], **EXTERNAL}
-    for read in (ManagedFailover.from_notebook, lambda namespace: lesson_session.read_parameters(LESSON, namespace)):
-        with pytest.raises(BadInput, match=r"not taken.*notebook"):
-            read(cells)
+    with pytest.raises(BadInput, match=r"not taken.*notebook"):
+        lesson_session.read_parameters(LESSON, cells)
 
 
 def test_run_records_no_secret_and_rerun_command_omits_user_commands(tmp_path: Path) -> None:

@@ -1,7 +1,7 @@
 """The provider for servers in containers: Compose creates and removes them, and the Engine API does the rest.
 
 labkit finds a cluster by querying Docker: containers and volumes have the cluster's name in their label `labkit`. The
-only state on disk is the password file, data/docker/<cluster>/passwords.
+only state on disk is that of cluster_files.py.
 
 If labkit itself runs in a container, it joins the cluster's network, and creates the containers from a generated file,
 data/docker/<cluster>/compose.json, which mounts copies of the configs and secrets.
@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from labkit._internal import files, paths
@@ -21,9 +21,16 @@ from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import ROLE_NAMES, Node
+from labkit.clusters.node import Node
 from labkit.clusters.providers import config_files, server_exits, settings_change, startup_checks
-from labkit.clusters.providers.docker import compose_cli, container_limits, file_volumes, health_interval, own_container
+from labkit.clusters.providers.docker import (
+    cluster_files,
+    compose_cli,
+    container_limits,
+    file_volumes,
+    health_interval,
+    own_container,
+)
 from labkit.clusters.providers.docker.container import PASSFILE, ContainerNetwork, ContainerServer, format_network_name
 from labkit.clusters.providers.docker.engine import Container, Engine
 from labkit.clusters.providers.interface import ClusterSpec
@@ -60,7 +67,7 @@ class DockerProvider:
         startup_checks.check_spec(spec)
         engine = Engine()
         compose = compose_cli.find_compose_command()
-        container_limits.check_container_limits(os.environ, engine.read_capacity(), spec.node_memory)
+        container_limits.check_container_limits(os.environ, engine.read_capacity(), spec.node_memory or "")
         with startup_checks.guard_startup(DOCKER.root(), spec.name, self.lock_deadline_s):
             existing = engine.containers(spec.name)
             is_new = not existing and not engine.list_volumes(spec.name)
@@ -72,18 +79,23 @@ class DockerProvider:
                 engine.check_server_image(image)
             environment = self._build_compose_environment(spec.name, ports)
             environment[health_interval.VARIABLE] = health_interval.choose_interval(existing.values())
+            if foreign := cluster_files.find_foreign_password_file(spec.name, existing.values()):
+                environment["LABKIT_PASSWORDS"] = str(foreign)  # so that a copied folder does not take the cluster over
+            if spec.node_memory is None and not is_new:
+                spec = replace(spec, node_memory=_find_kept_memory_limit(spec.name, existing))
             if spec.node_memory:
                 environment[container_limits.MEMORY_VARIABLE] = str(container_limits.parse_memory(spec.node_memory))
-            _ensure_passwords(spec.name, is_new)
+            cluster_files.ensure_passwords(engine, spec.name, is_new)
             try:
                 _create_containers(engine, spec, compose, environment)
+                cluster_files.record_node_memory(spec.name, spec.node_memory or "")
                 return self._start_cluster(engine, spec)
             except BaseException:
                 if is_new:
                     own_container.release_network(engine, format_network_name(spec.name))
                     compose_cli.remove_cluster(compose, environment)
                     file_volumes.remove_copies(engine, f"labkit-{spec.name}")
-                    shutil.rmtree(_password_file_path(spec.name).parent)
+                    shutil.rmtree(cluster_files.password_file_path(spec.name).parent)
                 raise
 
     def find(self, name: str) -> Cluster | None:
@@ -99,11 +111,13 @@ class DockerProvider:
     def down(self, name: str, *, purge: bool = False) -> None:
         """Stop every server, primaries first so that they send their last WAL.
 
-        With `purge`, remove the containers and their data instead.
+        With `purge`, remove the containers and their data instead. Raises Declined for another data folder's cluster.
         """
         startup_checks.check_spec(ClusterSpec(name))
         engine = Engine()
         with startup_checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
+            if purge:
+                cluster_files.check_ownership(engine, name)
             containers = engine.containers(name)
             engine.remove_sidecars(name)
             if purge:
@@ -114,7 +128,7 @@ class DockerProvider:
                 compose_cli.remove_cluster(
                     compose_cli.find_compose_command(), self._build_compose_environment(name, {})
                 )
-                shutil.rmtree(_password_file_path(name).parent, ignore_errors=True)
+                shutil.rmtree(cluster_files.password_file_path(name).parent, ignore_errors=True)
             if purge:  # `docker compose down --volumes` on the host leaves these volumes
                 file_volumes.remove_copies(engine, f"labkit-{name}")
 
@@ -127,6 +141,7 @@ class DockerProvider:
         """
         engine = Engine()
         with startup_checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
+            cluster_files.check_ownership(engine, name)
             cluster = self._build_cluster(engine, name)
             target = cluster.node(node)
             primary = cluster.find_rebuild_source(node)
@@ -139,6 +154,7 @@ class DockerProvider:
         """Remove every node except the primary, with its data and replication slot; return their names."""
         engine = Engine()
         with startup_checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
+            cluster_files.check_ownership(engine, name)
             cluster = self._build_cluster(engine, name)
             primary = cluster.primary()
             replicas = [node for node in cluster.nodes if node is not primary]
@@ -185,7 +201,7 @@ class DockerProvider:
         return cluster
 
     def _build_cluster(self, engine: Engine, name: str) -> Cluster:
-        passwords = _read_passwords(name)
+        passwords = cluster_files.read_passwords(engine, name)
         containers = engine.containers(name)
         own = own_container.find_network_container(engine)
         if own and engine.has_network(format_network_name(name)):
@@ -213,7 +229,7 @@ class DockerProvider:
         return {
             **external_commands.build_english_locale_env(),
             "LABKIT_CLUSTER": name,
-            "LABKIT_PASSWORDS": str(_password_file_path(name)),
+            "LABKIT_PASSWORDS": str(cluster_files.password_file_path(name)),
             **{f"LABKIT_PORT_{node.removeprefix('pg')}": str(port) for node, port in ports.items()},
         }
 
@@ -224,7 +240,7 @@ def _create_containers(
     command = list(compose)
     if own_container.find_own_container(engine):
         text = file_volumes.copy_files_to_volumes(engine, compose, environment, read_image_name())
-        file = _password_file_path(spec.name).with_name("compose.json")
+        file = cluster_files.password_file_path(spec.name).with_name("compose.json")
         files.write_atomically(file, text, mode=0o600, durable=False)
         command[command.index("--file") + 1] = str(file)
     elif moved := [node for node, container in engine.containers(spec.name).items() if _mounts_moved_folder(container)]:
@@ -233,9 +249,20 @@ def _create_containers(
     compose_cli.run_compose([*command, "up", "--no-start", "--quiet-pull", *spec.node_names], environment)
     for node in spec.node_names:
         host_config = engine.container(spec.name, node).attrs["HostConfig"]
-        if ignored := " and ".join(container_limits.list_ignored_limits(os.environ, host_config, spec.node_memory)):
+        ignored_limits = container_limits.list_ignored_limits(os.environ, host_config, spec.node_memory or "")
+        if ignored := " and ".join(ignored_limits):
             reason = f"the engine created the container without the limit in {ignored}"
             raise ClusterError(reason, node=node, remedy=make_text_remedy(f"unset {ignored}"))
+
+
+def _find_kept_memory_limit(name: str, containers: Mapping[str, Container]) -> str:
+    """Return the `node_memory` of an existing cluster; "" if it has none."""
+    if (recorded := cluster_files.read_node_memory(name)) is not None:
+        return recorded
+    if os.environ.get(container_limits.MEMORY_VARIABLE):  # The containers' limit may have come from the variable.
+        return ""
+    limit_bytes = max((each.attrs["HostConfig"].get("Memory") or 0 for each in containers.values()), default=0)
+    return f"{limit_bytes // MIB}m" if limit_bytes else ""
 
 
 def _warn_if_buffers_exceed_memory(cluster: Cluster, spec: ClusterSpec) -> None:
@@ -338,43 +365,3 @@ def _query_server_version(nodes: Sequence[Node]) -> str:
 def _get_container_server(node: Node) -> ContainerServer:
     assert isinstance(node.control, ContainerServer)
     return node.control
-
-
-def _password_file_path(name: str) -> Path:
-    """Return the path of a cluster's libpq password file, which docker-compose.yaml uses as its secret."""
-    return DOCKER.root() / name / "passwords"
-
-
-def _ensure_passwords(name: str, is_new: bool) -> None:
-    """Generate passwords for a new cluster. Raises ClusterError if an existing cluster's passwords are lost."""
-    file = _password_file_path(name)
-    if not is_new and not file.exists():
-        raise ClusterError(
-            f"the passwords of cluster {name} are gone: {file} does not exist, but the cluster's volumes do",
-            remedy=_suggest_lost_password_remedies(name),
-        )
-    script = paths.configs_folder() / "postgresql" / "passwords.sh"
-    subprocess.run(["sh", str(script), str(file)], stdin=subprocess.DEVNULL, check=True)
-
-
-def _read_passwords(name: str) -> dict[str, str]:
-    """Return a cluster's passwords by role name. Raises ClusterError if the file is missing or damaged."""
-    file = _password_file_path(name)
-    try:
-        lines = [line.split(":") for line in file.read_text(encoding="utf-8").splitlines()]
-        passwords = {line[3]: line[4] for line in lines}
-    except (OSError, IndexError) as error:
-        raise ClusterError(
-            f"the passwords of cluster {name} cannot be read from {file} ({error})",
-            remedy=_suggest_lost_password_remedies(name),
-        ) from error
-    if missing := [user for user in ROLE_NAMES.values() if user not in passwords]:
-        raise ClusterError(
-            f"{file} has no password of {', '.join(missing)}", remedy=make_text_remedy("restore the missing line")
-        )
-    return passwords
-
-
-def _suggest_lost_password_remedies(name: str) -> list[Remedy]:
-    recreate = Remedy("recreate", "starts over without its rows", name=name, provider="docker")
-    return [make_text_remedy("restore the file"), recreate]

@@ -178,9 +178,6 @@ def write_cluster_state(clusters: Path, state: ClusterState) -> None:
     del content["previous_servers"]
     if fallback_folders.is_fallback_folder(state.servers) and not read_creating_folder(folder):
         files.write_atomically(folder / CREATING_FOLDER_FILE, str(folder))
-    for node in content["nodes"]:
-        if not node["added"]:
-            del node["added"]  # earlier releases reject an unknown key
     files.write_atomically(folder / "cluster.json", json.dumps(content, indent=1, default=str) + "\n")
 
 

@@ -124,18 +124,6 @@ class PgAutoFailoverCluster(ManagedCluster):
         left_s = max(0.0, deadline - time.monotonic())
         return wait_until(find_new_primary, left_s, "the monitor to make another node primary", interval_s=0.05)
 
-    def set_candidate_priorities(self, priorities: Mapping[str, int], deadline_s: float = 60.0) -> None:
-        """Set the nodes' candidate priority, from 0 (never promoted) to 100 (promoted first). The default is 50.
-
-        Raises ClusterError, WaitTimeout.
-        """
-        deadline = time.monotonic() + deadline_s
-        for node, priority in priorities.items():
-            self._wait_for_stable_primary(deadline)
-            query = "SELECT pgautofailover.set_node_candidate_priority(%s, %s, %s)"
-            self.monitor.query_value(query, FORMATION, node, priority)
-        self._wait_for_stable_primary(deadline)
-
     def set_timings(self, timings: Mapping[str, int]) -> None:
         """Apply new timings to the monitor and to every pg_autoctl. Raises ClusterError."""
         self.monitor.set_timings({name: value for name, value in timings.items() if name not in KEEPER_TIMINGS})
