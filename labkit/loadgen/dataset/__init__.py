@@ -1,6 +1,7 @@
 """The test datasets: the users table, whose rows depend only on (users, locale, seed), and pgbench's tables.
 
-rows.py generates the users without a server, and seeding.py loads them into a cluster.
+rows.py generates the users without a server, seeding.py loads them into a cluster, and users_table.py tells them from
+the user's own rows.
 """
 
 from typing import TYPE_CHECKING

@@ -7,9 +7,9 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 from uuid import UUID
@@ -25,7 +25,8 @@ from labkit.clusters.providers.provider_metadata import COMPOSE, PROVIDER_DECLAR
 from labkit.clusters.system import machine
 from labkit.clusters.table_ownership import check_replaceable, is_created_by_labkit, mark_as_created_by_labkit
 from labkit.errors import ClusterError, Declined
-from labkit.loadgen.dataset.rows import BLOCK_ROWS, DatasetSpec, format_fingerprint_prefix, generate_copy_text
+from labkit.loadgen.dataset import users_table
+from labkit.loadgen.dataset.rows import BLOCK_ROWS, DatasetSpec, format_fingerprint_prefix
 from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.results.schema import RecordedDataset, SeedingStats
 
@@ -43,18 +44,18 @@ _CANCEL_TIMEOUT_S = 5.0
 _BYTES_PER_USER = 450
 _RETAINED_WAL_BYTES = 4 * GIB
 _MIN_MATCHING_SHARE = 0.9  # The owner of a seeded table may have renamed or deleted some users.
+# The errors for a column that the user has dropped, renamed, added or narrowed, and for their constraints and triggers.
+_ALTERED_TABLE_ERRORS = (
+    psycopg.errors.UndefinedColumn,
+    psycopg.errors.StringDataRightTruncation,
+    psycopg.errors.InvalidTextRepresentation,
+    psycopg.errors.RaiseException,
+    psycopg.IntegrityError,
+)
 
 _CREATE_SPEC_TABLE = "CREATE TABLE IF NOT EXISTS labkit_dataset (spec text NOT NULL, seeded_at timestamptz NOT NULL)"
 _TABLES = ("users", "labkit_dataset")
-_CREATE_USERS = """
-CREATE TABLE users (
-    id uuid NOT NULL, first_name text NOT NULL, second_name text NOT NULL, birthdate date NOT NULL,
-    biography text NOT NULL, city text NOT NULL, password_hash text NOT NULL
-)"""
-# Indexes are built after COPY: one sort is far cheaper than a million B-tree insertions.
-_PRIMARY_KEY = "ALTER TABLE users ADD PRIMARY KEY (id)"
-# text_pattern_ops serves LIKE 'prefix%' whatever the database's collation is.
-_NAMES_INDEX = "CREATE INDEX users_names ON users (second_name text_pattern_ops, first_name text_pattern_ops)"
+_FINGERPRINT = re.compile(r"users (\d+), locale (\w+), seed (\d+),.*")
 _COUNT_MATCHING_USERS = """
 SELECT count(*) FROM unnest(%s::uuid[], %s::text[], %s::text[]) AS expected (id, first_name, second_name)
 JOIN users USING (id, first_name, second_name)"""
@@ -68,13 +69,14 @@ class _HasLocalDataDirectory(Protocol):
 def seed(
     cluster: Cluster, spec: DatasetSpec, progress: _ProgressFactory = Progress, required: Collection[str] = ()
 ) -> SeedingStats:
-    """Load exactly the rows of `spec` into the users table, and wait until every node is ready to be measured.
+    """Load the rows of `spec` into the users table, and wait until every node is ready to be measured.
 
     A replica whose replay is paused or delayed is not waited for, unless `required` names it.
 
-    The table is replaced in one transaction. The spec is written to the table labkit_dataset last, so if seeding is
-    interrupted, the next call starts again. Seeding the same spec again changes nothing. Raises ClusterError if the
-    disk is too small or a server reports an error.
+    Missing rows are added, and the generated rows of another spec are removed, in one transaction. What the user has
+    added stays. The spec is written to the table labkit_dataset last, so if seeding is interrupted, the next call
+    completes it. Raises ClusterError if the disk is too small, the user's objects depend on rows that would be removed,
+    or a server reports an error.
     """
     primary = cluster.primary()
     with primary.connect() as connection:
@@ -82,10 +84,15 @@ def seed(
             return _seed_primary(cluster, connection, spec, progress, required)
         except psycopg.errors.LockNotAvailable as error:
             raise ClusterError(
-                f"the users table is in use, so it could not be replaced within {_LOCK_TIMEOUT}",
+                f"the users table is in use, so it could not be seeded within {_LOCK_TIMEOUT}",
                 node=primary.name,
                 remedy=make_text_remedy("stop the load or the other seeding, then seed again"),
             ) from error
+        except _ALTERED_TABLE_ERRORS as error:
+            seeded = find_seeded_users(primary)
+            previous = DatasetSpec(seeded.spec.users, seeded.spec.locale, seeded.spec.seed) if seeded else spec
+            reason = "seeding changed nothing, because the generated rows do not fit your changes to the table `users`"
+            raise _refuse_seeding(f"{reason}: {error.diag.message_primary}", previous, spec) from error
         except psycopg.Error as error:
             raise ClusterError(
                 f"seeding {format_quantity(spec.users, 'user')} was interrupted: "
@@ -98,16 +105,18 @@ def seed(
 def find_seeded_users(node: Node) -> SeedingStats | None:
     """Return the size and spec of the users table on `node`.
 
-    Return None unless the table is fully seeded with the rows that the installed labkit, Faker and numpy generate.
+    Return None if the table was not fully seeded with the rows that the installed labkit, Faker and numpy generate, or
+    has lost more than about a tenth of them.
     """
     with node.session() as connection:
-        fingerprint = _read_recorded_fingerprint(connection) or ""
-        if match := re.match(r"users (\d+), locale (\w+), seed (\d+),", fingerprint):
-            spec = DatasetSpec(int(match[1]), match[2], int(match[3]))
-            if _is_seeded_with(connection, spec):
-                recorded_spec = RecordedDataset(**asdict(spec))
-                return SeedingStats(spec=recorded_spec, already_there=True, **_read_relation_sizes(connection))
-    return None
+        fingerprint = _read_recorded_fingerprint(connection)
+        spec = _parse_fingerprint(fingerprint)
+        if not spec or not _matches_fingerprint(connection, spec, fingerprint):
+            return None
+        if users_table.estimate_present_share(connection, spec) < _MIN_MATCHING_SHARE:
+            return None
+        recorded_spec = RecordedDataset(**asdict(spec))
+        return SeedingStats(spec=recorded_spec, already_there=True, **_read_relation_sizes(connection))
 
 
 def _seed_primary(
@@ -122,11 +131,11 @@ def _seed_primary(
     connection.execute("SET synchronous_commit = local")
     connection.execute(SQL("SET lock_timeout = {}").format(_LOCK_TIMEOUT))
     connection.execute("SELECT pg_advisory_lock(hashtext('labkit_dataset'))")
-    is_seeded = _is_seeded_with(connection, spec)
+    is_seeded = _matches_fingerprint(connection, spec, _read_recorded_fingerprint(connection))
     if cluster.provider == COMPOSE.name and not is_seeded:
         _check_users_table_is_absent(connection)
     check_replaceable(connection, "users")
-    if is_seeded:
+    if is_seeded and users_table.has_all_rows(connection, spec):
         if not _have_replicas_caught_up(cluster, connection):
             cluster.wait_for_undelayed_replicas(CATCHUP_DEADLINE_S, required)
         return SeedingStats(spec=recorded_spec, already_there=True, **_read_relation_sizes(connection))
@@ -136,22 +145,11 @@ def _seed_primary(
     if not PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
         stall_diagnosis.check_enough_sync_replicas(cluster.primary())
     with connection.transaction():
-        connection.execute(_CREATE_SPEC_TABLE)
-        # DELETE would need a replica identity under a publication FOR ALL TABLES.
-        connection.execute("TRUNCATE labkit_dataset")
-        connection.execute("DROP TABLE IF EXISTS users")
-        connection.execute(_CREATE_USERS)
-        for table in _TABLES:
-            mark_as_created_by_labkit(connection, table, spec.fingerprint)
-        _copy_rows(connection, spec, progress)
+        index_statements, can_freeze = _prepare_users_table(connection, spec)
+        _record_seeding_start(connection, spec)
+        _copy_missing_rows(connection, spec, progress, can_freeze=can_freeze)
         copy_s = stopwatch.lap()
-        with progress("indexing the users", 2, "indexes") as bar:
-            connection.execute("SET LOCAL maintenance_work_mem = '256MB'")
-            connection.execute(f"SET LOCAL max_parallel_maintenance_workers = {min(4, os.cpu_count() or 1)}")
-            connection.execute(_PRIMARY_KEY)
-            bar.update(1)
-            connection.execute(_NAMES_INDEX)
-            bar.update(2)
+        _build_indexes(connection, index_statements, progress)
     index_s = stopwatch.lap()
     with progress("settling the dataset", 3, "steps") as bar:
         # Vacuum now, so that autovacuum does not start during a measurement. First flush this session's statistics:
@@ -179,6 +177,61 @@ def _seed_primary(
         checkpoint_s=checkpoint_s,
         catchup_s=stopwatch.lap(),
     )
+
+
+def _prepare_users_table(connection: psycopg.Connection[Any], spec: DatasetSpec) -> tuple[Sequence[str], bool]:
+    """Create the table, or remove the generated rows that `spec` does not include. Raises Declined.
+
+    Return the statements that build the missing indexes, and whether the table's file is new, as COPY FREEZE requires.
+    """
+    if not is_created_by_labkit(connection, "users"):
+        connection.execute("DROP TABLE IF EXISTS users")  # `check_replaceable` has allowed that of a setup script.
+        connection.execute(users_table.CREATE_TABLE)
+        return users_table.CREATE_INDEXES, True
+    connection.execute("LOCK TABLE users")
+    fingerprint = _read_recorded_fingerprint(connection) or _read_commented_fingerprint(connection)
+    previous = _parse_fingerprint(fingerprint) or spec
+    has_same_rows = _matches_fingerprint(connection, replace(spec, users=previous.users), fingerprint)
+    kept_users = min(previous.users, spec.users) if has_same_rows else 0
+    if dependents := users_table.list_row_dependents(connection):
+        if surplus := users_table.count_generated_rows(connection, previous, kept_users):
+            removal = f"seeding would remove {format_quantity(surplus, 'row')} from the table `users`"
+            raise _refuse_seeding(f"{removal}, to which you have added {', '.join(dependents)}", previous, spec)
+        return (), False
+    if previous == spec and has_same_rows and not users_table.is_empty(connection):
+        return (), False
+    return users_table.rewrite_without_old_rows(connection, previous, kept_users), True
+
+
+def _refuse_seeding(reason: str, previous: DatasetSpec, spec: DatasetSpec) -> Declined:
+    """Return the error for a table that cannot go from `previous` to `spec`, because the user has altered it."""
+    changed = [f"{name}={value!r}" for name, value in asdict(previous).items() if value != getattr(spec, name)]
+    remedies = [f"keep the table's rows with `{', '.join(changed)}`"] if changed else []
+    remedies += ["use another cluster", "copy what you need, run `DROP TABLE users CASCADE`, and seed again"]
+    return Declined(reason, remedy=[make_text_remedy(remedy) for remedy in remedies])
+
+
+def _record_seeding_start(connection: psycopg.Connection[Any], spec: DatasetSpec) -> None:
+    """Empty labkit_dataset, and put the fingerprint into the tables' comments, except for a comment of the user."""
+    connection.execute(_CREATE_SPEC_TABLE)
+    # DELETE would need a replica identity under a publication FOR ALL TABLES.
+    connection.execute("TRUNCATE labkit_dataset")
+    mark_as_created_by_labkit(connection, "labkit_dataset", spec.fingerprint)
+    comment = _read_comment(connection, "users")
+    if not comment or _FINGERPRINT.search(comment):
+        mark_as_created_by_labkit(connection, "users", spec.fingerprint)
+
+
+def _build_indexes(connection: psycopg.Connection[Any], statements: Sequence[str], progress: _ProgressFactory) -> None:
+    """Build the indexes after COPY: one sort is far cheaper than a million B-tree insertions."""
+    if not statements:
+        return
+    with progress("indexing the users", len(statements), "indexes") as bar:
+        connection.execute("SET LOCAL maintenance_work_mem = '256MB'")
+        connection.execute(f"SET LOCAL max_parallel_maintenance_workers = {min(4, os.cpu_count() or 1)}")
+        for number, statement in enumerate(statements, start=1):
+            connection.execute(statement)
+            bar.update(number)
 
 
 def _check_users_table_is_absent(connection: psycopg.Connection[Any]) -> None:
@@ -221,14 +274,14 @@ def warm_caches(nodes: Iterable[Node], *, is_own: bool = False) -> None:
 
 
 def _list_warming_statements(*, is_own: bool) -> list[str]:
-    table_scan = ["SELECT count(biography) FROM users"]
+    table_scan = ["SELECT count(*) FROM users"]
     if is_own:
         # Use a TID range scan to fill shared_buffers: a sequential scan of a large table only recycles a small ring of
         # buffers.
         table_scan = [
             "CHECKPOINT",
             "SET enable_seqscan = off",
-            "SELECT count(biography) FROM users WHERE ctid >= '(0,0)'",
+            "SELECT count(*) FROM users WHERE ctid >= '(0,0)'",
         ]
     return [
         "SET enable_indexscan = off; SET enable_indexonlyscan = off; SET enable_bitmapscan = off",
@@ -269,23 +322,25 @@ def drop_seeded_tables(cluster: Cluster) -> dict[str, bool]:
     return dropped
 
 
-def _copy_rows(connection: psycopg.Connection[Any], spec: DatasetSpec, progress: _ProgressFactory) -> None:
-    # FREEZE (allowed in the transaction that created the table) makes the rows all-visible as they are written.
-    # The first reads and VACUUM then need not write and WAL-log hint bits or the visibility map.
-    statement = "COPY users FROM STDIN (FORMAT text, FREEZE true)"
+def _copy_missing_rows(
+    connection: psycopg.Connection[Any], spec: DatasetSpec, progress: _ProgressFactory, *, can_freeze: bool
+) -> None:
+    # FREEZE (allowed in the transaction that created or truncated the table) makes the rows all-visible as they are
+    # written. The first reads and VACUUM then need not write and WAL-log hint bits or the visibility map.
+    statement = f"COPY users ({users_table.COLUMNS}) FROM STDIN (FORMAT text, FREEZE {can_freeze})"
+    blocks = users_table.generate_missing_rows(connection, spec)
     with progress("seeding users", spec.users, "users") as bar, connection.cursor().copy(statement) as copy:
-        for number, block in enumerate(generate_copy_text(spec), start=1):
+        for number, block in enumerate(blocks, start=1):
             copy.write(block)
             bar.update(min(number * BLOCK_ROWS, spec.users))
 
 
-def _is_seeded_with(connection: psycopg.Connection[Any], spec: DatasetSpec) -> bool:
-    """Return whether the users table was fully seeded with the rows of `spec`.
+def _matches_fingerprint(connection: psycopg.Connection[Any], spec: DatasetSpec, recorded: str) -> bool:
+    """Return whether a users table with the fingerprint `recorded` was seeded with the rows of `spec`.
 
     Other versions of Faker and numpy usually generate the same rows. Their table counts if nearly all of its first
     users have the names that the search workload expects.
     """
-    recorded = _read_recorded_fingerprint(connection) or ""
     if recorded == spec.fingerprint:
         return True
     if not recorded.startswith(f"{format_fingerprint_prefix(spec)},"):
@@ -294,18 +349,35 @@ def _is_seeded_with(connection: psycopg.Connection[Any], spec: DatasetSpec) -> b
     ids = [UUID(bytes=user_id) for user_id in spec.ids_of(numbers)]
     first_names, second_names = zip(*map(spec.names.get_full_name, numbers), strict=True)
     try:
-        matches: int = sql.fetch_row(connection, _COUNT_MATCHING_USERS, [ids, list(first_names), list(second_names)])[0]
+        with connection.transaction():
+            expected = [ids, list(first_names), list(second_names)]
+            matches: int = sql.fetch_row(connection, _COUNT_MATCHING_USERS, expected)[0]
     except psycopg.errors.UndefinedColumn:  # the user has altered the table
         return False
     return matches >= _MIN_MATCHING_SHARE * len(numbers)
 
 
-def _read_recorded_fingerprint(connection: psycopg.Connection[Any]) -> str | None:
-    """Return the fingerprint of the fully seeded dataset, or None if there is none."""
+def _read_recorded_fingerprint(connection: psycopg.Connection[Any]) -> str:
+    """Return the fingerprint of the fully seeded dataset, or an empty string if there is none."""
     if not all(is_created_by_labkit(connection, table) for table in _TABLES):
-        return None
+        return ""
     row = connection.execute("SELECT spec FROM labkit_dataset").fetchone()
-    return row[0] if row else None
+    return row[0] if row else ""
+
+
+def _read_commented_fingerprint(connection: psycopg.Connection[Any]) -> str:
+    """Return the fingerprint in the tables' comments, which an interrupted seeding has too, or an empty string."""
+    match = _FINGERPRINT.search("\n".join(_read_comment(connection, table) for table in _TABLES))
+    return match[0] if match else ""
+
+
+def _read_comment(connection: psycopg.Connection[Any], table: str) -> str:
+    return sql.fetch_row(connection, "SELECT obj_description(to_regclass(%s), 'pg_class')", [table])[0] or ""
+
+
+def _parse_fingerprint(fingerprint: str) -> DatasetSpec | None:
+    match = _FINGERPRINT.match(fingerprint)
+    return DatasetSpec(int(match[1]), match[2], int(match[3])) if match else None
 
 
 def _have_replicas_caught_up(cluster: Cluster, connection: psycopg.Connection[Any]) -> bool:

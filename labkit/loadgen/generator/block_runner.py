@@ -27,7 +27,14 @@ from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.loadgen.workloads.base import Workload
 from labkit.results import client_write_log, layout, throughput
 from labkit.results.layout import Table
-from labkit.results.schema import BLOCK_CLASSES, BlockSchedulePosition, LoadBlock, LoadStats, OfferedLoad
+from labkit.results.schema import (
+    ALL_TIMEOUT_SQLSTATES,
+    BLOCK_CLASSES,
+    BlockSchedulePosition,
+    LoadBlock,
+    LoadStats,
+    OfferedLoad,
+)
 from labkit.results.store import Run
 
 _KEYS_PER_BLOCK = 10**12
@@ -73,13 +80,12 @@ def build_block_spec(
 
 
 def read_latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
-    """Read the latencies of the successful requests that were scheduled in a block's measurement window."""
+    """Read the latencies of a block's measured requests that succeeded or timed out."""
     latencies = [np.empty(0)]
-    for batch in run.iter_table_batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
-        latency_ns = batch["latency_ns"].to_numpy()
-        is_included = (
-            block.scheduled_mask(batch["start_ns"].to_numpy(), latency_ns) & (batch["outcome"] == "ok").to_numpy()
-        )
+    for batch in run.iter_table_batches("ops", ["start_ns", "latency_ns", "outcome", "sqlstate"], block.block):
+        latency_ns, ok = batch["latency_ns"].to_numpy(), (batch["outcome"] == "ok").to_numpy()
+        is_timed = ok | batch["sqlstate"].isin(ALL_TIMEOUT_SQLSTATES).to_numpy()
+        is_included = block.counted_mask(batch["start_ns"].to_numpy(), latency_ns, ok) & is_timed
         latencies.append(latency_ns[is_included] / 1e6)
     return np.concatenate(latencies)
 

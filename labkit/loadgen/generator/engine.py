@@ -51,7 +51,7 @@ from labkit.loadgen.generator.transports import create_transport
 from labkit.loadgen.generator.wire_protocol import LEFT_TO_LIBPQ, NO_KNOWN_RESPONSE
 from labkit.loadgen.generator.write_log_writer import open_write_log
 from labkit.results.client_write_log import WriteLogCost
-from labkit.results.schema import TIMEOUT_SQLSTATES, LoadStats
+from labkit.results.schema import CLIENT_TIMEOUT_SQLSTATES, LoadStats
 
 _TICK_NS = 10_000_000
 _LONG_TIMEOUT_NS = 5_000_000_000  # a request timeout of at least this length is checked only every 100 ms
@@ -268,7 +268,7 @@ class LoadEngine:
             self._schedule_next_arrival()
 
     def _count_timeouts(self) -> int:
-        return sum(self._sqlstates[state] for state in TIMEOUT_SQLSTATES)
+        return sum(self._sqlstates[state] for state in CLIENT_TIMEOUT_SQLSTATES)
 
     def _discard_requests_in_progress(self) -> None:
         """Discard the outstanding requests of a stopped load that are merely slow, and keep those that hang.

@@ -35,7 +35,8 @@ class LiveStatsWriter:
         if self._next_ns:
             is_success = new_records["ended"] == SUCCESS_CODE  # Filter single columns: whole records copy slowly.
             latencies = new_records["latency_ns"][is_success]
-            bucket = (np.log(np.maximum(latencies, 1)) / _LOG_BUCKET_WIDTH).astype(np.int64)
+            timed_ns = new_records["latency_ns"][self._recorder.select_timed(new_records)]
+            bucket = (np.log(np.maximum(timed_ns, 1)) / _LOG_BUCKET_WIDTH).astype(np.int64)
             buckets, counts = np.unique(bucket, return_counts=True)
             line = {
                 "second": now // _SECOND_NS,
@@ -60,7 +61,7 @@ class PerSecondStats:
     ok: int = 0
     errors: int = 0
     classes: Counter[int] = field(default_factory=Counter)
-    """The latency histogram: the number of successful requests by bucket index."""
+    """The latency histogram: the number of requests that succeeded or timed out, by bucket index."""
     latency_ns: int = 0
     """The total latency of the successful requests. `wait_ns` is the part spent waiting for a connection."""
     wait_ns: int = 0
@@ -71,19 +72,20 @@ class PerSecondStats:
     _percentiles_ms: dict[tuple[float, int], float] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def count_slower_than(self, latency_ms: float) -> int:
-        """Return how many successful requests took longer than `latency_ms`."""
+        """Return how many requests of the histogram took longer than `latency_ms`."""
         return sum(
             count for bucket, count in self.classes.items() if np.exp(_LOG_BUCKET_WIDTH * bucket) > 1e6 * latency_ms
         )
 
     def percentile_ms(self, q: float) -> float:
-        """Return the q-quantile (0 to 1) of the successful requests' latency, or NaN if there were none."""
-        if (q, self.ok) not in self._percentiles_ms:  # `ok` changes when another shard's line arrives
-            self._percentiles_ms[q, self.ok] = self._compute_percentile_ms(q)
-        return self._percentiles_ms[q, self.ok]
+        """Return the q-quantile (0 to 1) of the latency histogram, or NaN if it is empty."""
+        key = q, self.ok + self.errors  # the counts change when another shard's line arrives
+        if key not in self._percentiles_ms:
+            self._percentiles_ms[key] = self._compute_percentile_ms(q)
+        return self._percentiles_ms[key]
 
     def _compute_percentile_ms(self, q: float) -> float:
-        rank, cumulative = q * self.ok, 0
+        rank, cumulative = q * self.classes.total(), 0
         for bucket, count in sorted(self.classes.items()):
             cumulative += count
             if cumulative >= rank:

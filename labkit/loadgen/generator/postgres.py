@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 import numpy as np
 from psycopg import OperationalError, pq
 
+from labkit._internal.log_values import omit_values_from_error
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import CONNECTION_ERRORS, ConnectionSlot, RequestFailure
 from labkit.loadgen.generator.query_cancellation import QueryCanceller, is_query_in_flight
@@ -280,7 +281,8 @@ class PostgresConnection(ConnectionSlot):
         # Omit the DETAIL field, which may quote a row.
         message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY)
         text = message.decode(errors="replace") if message else _decode_error_message(result)
-        return RequestFailure(sqlstate, text, connection_lost=severity != b"ERROR" or not self._is_usable)
+        is_lost = severity != b"ERROR" or not self._is_usable
+        return RequestFailure(sqlstate, omit_values_from_error(text), connection_lost=is_lost)
 
     def disconnect(self) -> None:
         pgconn, self._pgconn = self._pgconn, None
@@ -323,7 +325,7 @@ class PostgresConnection(ConnectionSlot):
     def _on_notice(self, notice: pq.abc.PGresult) -> None:
         severity = notice.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED)
         if severity == b"WARNING":
-            self.warning = notice.error_message.decode(errors="replace").strip()
+            self.warning = omit_values_from_error(_decode_error_message(notice))
         elif severity == b"FATAL":
             # The server is closing this idle connection, for example after idle_session_timeout. Stop using it.
             self.expires_ns = 0

@@ -16,9 +16,9 @@ from labkit.loadgen.http_api.workload import ApiWorkload
 from labkit.loadgen.workloads.base import Workload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.parquet import ParquetFileWriter
+from labkit.results.schema import ALL_TIMEOUT_SQLSTATES, OUTCOMES
 from labkit.results.schema import CANNOT_CONNECT as CANNOT_CONNECT
 from labkit.results.schema import DEADLINE_EXCEEDED as DEADLINE_EXCEEDED
-from labkit.results.schema import OUTCOMES
 from labkit.results.schema import SQLSTATE_DROPPED as SQLSTATE_DROPPED
 from labkit.results.schema import SQLSTATE_WRONG_RESPONSE as SQLSTATE_WRONG_RESPONSE
 from labkit.results.schema.base import CONNECTION_LOST as CONNECTION_LOST
@@ -149,6 +149,11 @@ class RequestRecorder:
             if code != SUCCESS_CODE and counts[code]:
                 errors[sqlstate] += int(counts[code])
         return errors
+
+    def select_timed(self, records: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+        """Return a mask of this recorder's `records` that count as latency, because they succeeded or timed out."""
+        is_timed = [code == SUCCESS_CODE or state in ALL_TIMEOUT_SQLSTATES for (state, _), code in self._codes.items()]
+        return np.take(is_timed, records["ended"])
 
     def estimate_usual_service_times_ns(self) -> dict[int, int]:
         """Map each script number to the upper quartile of the service times of its recent successful requests.

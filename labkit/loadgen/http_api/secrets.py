@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterable, Mapping
 from urllib.parse import unquote
 
+from labkit._internal.log_values import omit_rows
 from labkit._internal.secret_masking import (
     MIN_DISTINCTIVE_LENGTH,
     SECRET_HTTP_FIELD,
@@ -55,6 +56,6 @@ def mask_redirect_target(location: str, secrets: Iterable[str]) -> str:
 
 
 def excerpt_body(body: bytes, secrets: Iterable[str], max_chars: int = _MAX_EXCERPT_CHARS) -> str:
-    """Return the start of a response body on one line, without the given secrets and others that are recognizable."""
+    """Return the start of a response body on one line, without a failing row, `secrets` and recognizable secrets."""
     text = mask_known_secrets(body[:_MAX_SCANNED_BYTES].decode(errors="replace"), secrets)
-    return mask_secrets(mask_tokens(" ".join(text.split())))[:max_chars]
+    return mask_secrets(mask_tokens(omit_rows(" ".join(text.split()))))[:max_chars]

@@ -3,10 +3,11 @@
 import psycopg
 import pytest
 
+import labkit
 from labkit._internal.progress import Progress
 from labkit.clusters import table_ownership
 from labkit.clusters.waiting import wait_until
-from labkit.errors import ClusterError, Declined
+from labkit.errors import BadInput, ClusterError, Declined
 from labkit.kit.measuring import user_scripts
 from labkit.loadgen import dataset
 from labkit.loadgen.dataset import seeding
@@ -107,6 +108,8 @@ def test_cache_warming_reads_the_table_and_indexes_on_every_node(seeded):
         with node.connect() as connection:
             return [row[0] for row in connection.execute(read)]
 
+    seeding_sessions = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_table_size%'"
+    wait_until(lambda: fetch_one(seeded.primary(), seeding_sessions) == (0,), 20, "seeding to report its scans")
     before = {node.name: counts(node) for node in seeded.nodes}
     dataset.warm_caches(seeded.nodes)
     for node in seeded.nodes:
@@ -246,7 +249,7 @@ def record_other_versions(cluster, format_version=1):
 def test_same_rows_from_other_versions_of_faker_and_numpy_are_kept(seeded):
     record_other_versions(seeded)
     try:
-        fetch_one(seeded.primary(), "DELETE FROM users WHERE id = md5('11:7')::uuid RETURNING 1")
+        fetch_one(seeded.primary(), "UPDATE users SET first_name = 'Other' WHERE id = md5('11:7')::uuid RETURNING 1")
         assert seeding.find_seeded_users(seeded.primary()).spec.users == SPEC.users
         assert dataset.seed(seeded, SPEC).already_there
     finally:
@@ -257,7 +260,6 @@ def test_same_rows_from_other_versions_of_faker_and_numpy_are_kept(seeded):
     ("format_version", "change"),
     [
         (1, "UPDATE users SET first_name = 'Other' WHERE id < '40000000000000000000000000000000'"),
-        (1, "ALTER TABLE users RENAME second_name TO surname"),
         (10, "SELECT"),
     ],
 )
@@ -267,3 +269,117 @@ def test_other_rows_from_other_versions_are_replaced(seeded, format_version, cha
         connection.execute(change)
     assert seeding.find_seeded_users(seeded.primary()) is None
     assert not dataset.seed(seeded, SPEC).already_there
+    assert fetch_one(seeded.primary(), "SELECT count(*), count(*) FILTER (WHERE first_name = 'Other') FROM users") == (
+        SPEC.users,
+        0,
+    )
+
+
+ADD_OWN_ROW = "INSERT INTO users VALUES (gen_random_uuid(), 'Own', 'Row', '2000-01-01', '', 'Mine', '')"
+COUNT_ROWS = "SELECT count(*), count(*) FILTER (WHERE city = 'Mine') FROM users"
+INDEXES = "SELECT array_agg(indexname::text ORDER BY indexname) FROM pg_indexes WHERE tablename = 'users'"
+
+
+@pytest.fixture
+def primary(seeded):
+    """The seeded primary, whose users table the test may change in any way."""
+    yield seeded.primary()
+    seeded.primary().sql("DROP TABLE IF EXISTS users, posts CASCADE")
+
+
+def test_other_specs_keep_the_rows_and_objects_of_the_user(seeded, primary):
+    primary.sql(f"""{ADD_OWN_ROW}; CREATE INDEX own ON users (city); ALTER TABLE users ADD CHECK (city <> '');
+        CREATE VIEW cities AS SELECT id, city FROM users GROUP BY id; COMMENT ON TABLE users IS 'mine';
+        UPDATE users SET city = 'Mine' WHERE id = md5('11:7')::uuid""")
+    for users, locale, own in [(100, "ru_RU", 2), (9000, "ru_RU", 2), (200, "en_US", 1)]:
+        spec = dataset.DatasetSpec(users, locale, 11)
+        assert not dataset.seed(seeded, spec).already_there
+        assert dataset.seed(seeded, spec).already_there
+        assert {fetch_one(node, COUNT_ROWS) for node in seeded.nodes} == {(users + 1, own)}
+    assert fetch_one(primary, INDEXES) == (["own", "users_names", "users_pkey"],)
+    assert fetch_one(primary, "SELECT count(*), obj_description('users'::regclass) FROM cities") == (201, "mine")
+    with pytest.raises(psycopg.errors.CheckViolation):
+        fetch_one(primary, "UPDATE users SET city = ''")
+
+
+@pytest.mark.parametrize(
+    ("change", "own"),
+    [
+        ("TRUNCATE users", 0),
+        ("DELETE FROM users", 0),
+        (f"TRUNCATE users; {ADD_OWN_ROW}", 1),
+        (f"DELETE FROM users WHERE id = md5('11:4500')::uuid; {ADD_OWN_ROW}", 1),
+        ("CREATE TABLE posts (author uuid REFERENCES users); ALTER TABLE users ADD age int; TRUNCATE users CASCADE", 0),
+    ],
+)
+def test_missing_rows_are_seeded_again(seeded, primary, change, own):
+    primary.sql(change)
+    assert not dataset.seed(seeded, SPEC).already_there
+    assert {fetch_one(node, COUNT_ROWS) for node in seeded.nodes} == {(SPEC.users + own, own)}
+    assert fetch_one(primary, INDEXES) == (["users_names", "users_pkey"],)
+    assert dataset.seed(seeded, SPEC).already_there
+
+
+@pytest.mark.parametrize(
+    "change", ["TRUNCATE users", f"TRUNCATE users; {ADD_OWN_ROW}", "DELETE FROM users WHERE id::text < '8'"]
+)
+def test_load_test_refuses_an_emptied_table_until_it_is_seeded_again(seeded, primary, change):
+    primary.sql(change)
+    with pytest.raises(BadInput, match=r"generated rows; `labkit\.seed"):
+        labkit.load_test(seeded, "search-users")
+    dataset.seed(seeded, SPEC)
+    primary.sql("DELETE FROM users WHERE id::text < '04'")  # one row in 64
+    assert seeding.find_seeded_users(primary).spec.users == SPEC.users
+
+
+@pytest.mark.parametrize(
+    ("change", "users", "named"),
+    [
+        ("DROP biography", 100, "biography"),
+        ("DROP biography", 5100, "biography"),
+        ("ADD age int NOT NULL DEFAULT 1; ALTER TABLE users ALTER age DROP DEFAULT", 5100, "age"),
+        ("ADD CONSTRAINT own CHECK (city = '') NOT VALID", 5100, "own"),
+    ],
+)
+def test_table_that_rejects_the_generated_rows_stays_unchanged(seeded, primary, change, users, named):
+    primary.sql(f"ALTER TABLE users {change}")
+    other = dataset.DatasetSpec(users, "ru_RU", 11)
+    with pytest.raises(Declined, match=rf'(?s)"{named}".*`users=5000`.*another cluster.*`DROP TABLE users CASCADE`'):
+        dataset.seed(seeded, other)
+    assert fetch_one(primary, INDEXES) == (["users_names", "users_pkey"],)
+    assert dataset.seed(seeded, SPEC).already_there
+    dataset.warm_caches([primary], is_own=True)
+    primary.sql("DROP TABLE users CASCADE")
+    dataset.seed(seeded, other)
+    assert fetch_one(primary, COUNT_ROWS) == (users, 0)
+
+
+def test_smaller_size_after_an_interrupted_seeding_removes_its_rows(seeded):
+    with pytest.raises(KeyboardInterrupt):
+        dataset.seed(seeded, dataset.DatasetSpec(300), progress=interrupting("settling the dataset", 0))
+    dataset.seed(seeded, dataset.DatasetSpec(100))
+    assert fetch_one(seeded.primary(), COUNT_ROWS) == (100, 0)
+
+
+@pytest.mark.parametrize(
+    ("addition", "named"),
+    [
+        ("ALTER TABLE users ADD email text", "the column email"),
+        ("CREATE TABLE posts (author uuid REFERENCES users ON DELETE CASCADE)", "a foreign key of posts"),
+        (
+            "CREATE TRIGGER t BEFORE UPDATE ON users FOR ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()",
+            "the trigger t",
+        ),
+    ],
+)
+def test_rows_that_objects_of_the_user_depend_on_are_not_removed(seeded, primary, addition, named):
+    primary.sql(addition)
+    smaller = dataset.DatasetSpec(100, "ru_RU", 11)
+    with pytest.raises(Declined, match=rf"(?s)4,900 rows.*{named}.*`users=5000`.*`DROP TABLE users CASCADE`"):
+        dataset.seed(seeded, smaller)
+    assert dataset.seed(seeded, SPEC).already_there
+    dataset.seed(seeded, dataset.DatasetSpec(5100, "ru_RU", 11))
+    assert fetch_one(primary, COUNT_ROWS) == (5100, 0)
+    primary.sql("DROP TABLE users CASCADE")
+    dataset.seed(seeded, smaller)
+    assert fetch_one(primary, COUNT_ROWS) == (100, 0)

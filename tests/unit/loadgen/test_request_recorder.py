@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from labkit.loadgen.generator import records
+from labkit.loadgen.generator.live_stats import LiveStatsReader, LiveStatsWriter
 from labkit.results.parquet import ParquetFileWriter, RunTables
 from labkit.results.schema import OUTCOMES
 
@@ -106,3 +107,16 @@ def test_parquet_file_is_invisible_to_readers_until_its_writer_closes(tmp_path: 
     assert not RunTables(tmp_path).has_table("ops")
     writer.close()
     assert len(RunTables(tmp_path).read_table("ops")) == 1
+
+
+def test_live_percentiles_include_timeouts_but_no_other_failures(tmp_path: Path) -> None:
+    recorder = records.RequestRecorder(None, block=0, nodes=NODES, keep_fresh=True)
+    writer = LiveStatsWriter(tmp_path / "live.jsonl", recorder)
+    writer.write_if_due(10**9)
+    recorder.add(0, 0, 10**6, 1, "", 0, records.OK)
+    recorder.add(0, 0, 10**9, 0, records.DEADLINE_EXCEEDED, 0, records.FAIL)
+    recorder.add(0, 0, 5 * 10**9, 0, "57P01", 0, records.FAIL)
+    writer.write_if_due(2 * 10**9)
+    (second,) = LiveStatsReader([tmp_path / "live.jsonl"]).read_stats_by_second().values()
+    assert (second.ok, second.errors) == (1, 2)
+    assert [second.percentile_ms(0.5), second.percentile_ms(0.99)] == pytest.approx([1, 1000], rel=0.02)

@@ -19,6 +19,9 @@ from labkit.loadgen.routing.balancers.health_checks import serve_health_checks
 
 
 def main() -> None:
+    # VS Code sends its Interrupt and Restart to all descendants of a kernel, and the balancer is not among them.
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)
     open_files.raise_open_file_limit()
     settings = json.loads(sys.stdin.readline())
     try:

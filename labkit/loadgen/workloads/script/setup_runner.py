@@ -17,7 +17,7 @@ import psycopg
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit._internal.sql_tokens import NAME_PATTERN
-from labkit.clusters import sql
+from labkit.clusters import sql, tablespaces
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined, WaitTimeout
@@ -96,6 +96,9 @@ def run_setup(script: Script, primary: Node, *, owned: bool, embedded: bool = Fa
     Without ANALYZE here, autovacuum would run it in the middle of the load. `owned` is true for labkit's own servers,
     and `embedded` if they run this machine's PostgreSQL binaries. Raises BadInput, ClusterError.
     """
+    if embedded:  # Refuse before the first statement runs.
+        for step in script.statements:
+            tablespaces.check_no_external_tablespace(step.sql, primary.name)
     with primary.session() as connection:
         before = set(connection.execute(_OWNED_TABLES))
         with _track_created_objects(connection) if owned else contextlib.nullcontext():
