@@ -157,6 +157,12 @@ class RunError(LabkitError):
     """A problem with a run directory."""
 
 
+class RunInvalid(RunError):
+    """A run is not valid, and `fail_if` makes that an error. The message has the reasons."""
+
+    exit_code = 1
+
+
 class RunNotFound(RunError):
     """No run has that name. The message lists the closest candidates."""
 

@@ -11,12 +11,10 @@ __version__ = "0.13.0"
 FULL_NAME = "postgres-labkit"
 SLIM_NAME = "postgres-labkit-slim"
 """The distribution that has the same code as `FULL_NAME`, but only the dependencies for analysing runs."""
-_LEGACY_NAME = "labkit"
-"""The former distribution name. A checkout that was updated with `git pull` keeps it until it is reinstalled."""
 
 
 def find_installed_distribution() -> Distribution | None:
     """Return the distribution that installed labkit, or None if labkit is only on `sys.path`."""
     from importlib.metadata import distributions
 
-    return next((dist for name in (FULL_NAME, SLIM_NAME, _LEGACY_NAME) for dist in distributions(name=name)), None)
+    return next((dist for name in (FULL_NAME, SLIM_NAME) for dist in distributions(name=name)), None)

@@ -105,6 +105,7 @@ def hold_lock(
     holder: str = "",
     *,
     even_if_disk_full: bool = False,
+    shared: bool = False,
 ) -> Iterator[None]:
     """Hold an exclusive flock on `file`, creating its folder if needed. The lock is released even if the process dies.
 
@@ -114,6 +115,8 @@ def hold_lock(
 
     `even_if_disk_full` is for stopping and deleting, which must need no free space. On a full disk, the lock is then
     held without its holder's name. A lock file that cannot even be created has no holder, and is skipped.
+
+    A `shared` lock excludes only exclusive ones, and `is_locked` does not report it.
 
     Never delete the lock file: one process could lock the deleted file while another locks a new file of that name.
     """
@@ -128,7 +131,7 @@ def hold_lock(
             descriptors.append(descriptor)
             opened.callback(os.close, descriptor)
             opened.enter_context(drop_descriptor_on_fork(descriptor))
-            while not _try_flock(descriptor):
+            while not _try_flock(descriptor, shared=shared):
                 if time.monotonic() >= deadline:
                     raise refusal(os.pread(descriptors[0], 1000, 0).decode(errors="replace").strip() or "unknown")
                 time.sleep(_RETRY_INTERVAL_S)

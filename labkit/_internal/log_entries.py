@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from labkit._internal.log_translations import ENGLISH_LABELS, RECEIVED_REPLICATION_COMMAND
 from labkit._internal.secret_masking import redact_passwords
 
-_LEVELS = "LOG|ERROR|FATAL|PANIC|WARNING|NOTICE|INFO|DEBUG"
+LEVELS = ("LOG", "ERROR", "FATAL", "PANIC", "WARNING", "NOTICE", "INFO", "DEBUG")
 _FIELDS = ("DETAIL", "HINT", "QUERY", "CONTEXT", "LOCATION", "STATEMENT", "BACKTRACE")
-_LABEL = re.compile(rf"({_LEVELS}|{'|'.join(_FIELDS)}):  ")
+_LABEL = re.compile(rf"({'|'.join(LEVELS + _FIELDS)}):  ")
 # The translations of the fields differ in the spaces around the colon.
 _TRANSLATED_LABEL = re.compile(rf"(?<![^\W\d])({'|'.join(ENGLISH_LABELS)}) ?: {{0,2}}")
 _UNKNOWN_LABEL = re.compile(r"(?<!\S)([^\s:]+) ?:  ")
@@ -21,7 +21,7 @@ _TIME = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d(?:\.\d+)?)|(?<![\d.])(\d{10
 _ROUTINE = re.compile(
     rf"(00000: )?({'|'.join(RECEIVED_REPLICATION_COMMAND)}|(acquired|released) \w+ replication slot )"
 )
-_REPLICATION_COMMAND = re.compile(r"IDENTIFY_SYSTEM|\w+_REPLICATION|BASE_BACKUP|TIMELINE_HISTORY|SHOW ")
+REPLICATION_COMMAND = re.compile(r"IDENTIFY_SYSTEM|\w+_REPLICATION|BASE_BACKUP|TIMELINE_HISTORY|SHOW ")
 
 
 @dataclass
@@ -59,12 +59,12 @@ def parse_entries(lines: Iterable[str]) -> Iterator[LogEntry]:
     """Yield the entries of a log, except routine replication commands. A command that failed is kept."""
     for entry in _group_lines(lines):
         # The tail of a log may begin with the STATEMENT line of a command.
-        routine = {"LOG": _ROUTINE, "DEBUG": _ROUTINE, "STATEMENT": _REPLICATION_COMMAND}.get(entry.level)
+        routine = {"LOG": _ROUTINE, "DEBUG": _ROUTINE, "STATEMENT": REPLICATION_COMMAND}.get(entry.level)
         if not (routine and routine.match(entry.message_lines[0])):
             yield entry
 
 
-def _find_label(line: str) -> re.Match[str] | None:
+def find_label(line: str) -> re.Match[str] | None:
     """Find the severity or field name that follows the line's prefix. The message may quote another one."""
     english = _LABEL.search(line)
     if english and line.find(":  ") == english.end(1):
@@ -80,7 +80,7 @@ def _group_lines(lines: Iterable[str]) -> Iterator[LogEntry]:
     entry = None
     for number, line in enumerate(lines):
         is_continuation = line.startswith("\t")
-        label = None if is_continuation else _find_label(line)
+        label = None if is_continuation else find_label(line)
         if entry and (is_continuation or (label and ENGLISH_LABELS.get(label[1], label[1]) in _FIELDS)):
             entry.raw_lines.append(line)
             entry.message_lines.append(line[label.start() if label else 1 :])

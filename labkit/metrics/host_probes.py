@@ -18,7 +18,7 @@ import psutil
 from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.capabilities import CpuTimes, KernelReader, SupportsSeparateKernel
 from labkit.clusters.node import Node
-from labkit.clusters.system import procfs
+from labkit.clusters.system import processes, procfs
 from labkit.errors import ClusterError
 from labkit.metrics.probe import DescriptiveProbe, Reading
 from labkit.results.checkers.host_cpu import (
@@ -270,7 +270,8 @@ class LabkitCpuProbe(DescriptiveProbe):
     async def read(self) -> list[Reading]:
         ticks_by_pid: dict[int, int] = {}
         others = {pid for pids in self._excluded_pids for pid in pids}
-        self._collect_cpu_ticks(procfs.list_children_of_all_threads(os.getpid()), others, ticks_by_pid)
+        started = [*procfs.list_children_of_all_threads(os.getpid()), *processes.list_launched_orphans()]
+        self._collect_cpu_ticks(started, others, ticks_by_pid)
         # Keep our own total of the CPU time of children that have exited. The kernel has such a total too, but it
         # includes the PostgreSQL servers.
         self._ended_ticks += sum(ticks for pid, ticks in self._ticks.items() if ticks_by_pid.get(pid, -1) < ticks)

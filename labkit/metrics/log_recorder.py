@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 from labkit._internal.log_entries import LogEntry, parse_entries
+from labkit._internal.log_values import omit_values_from_entry
 from labkit._internal.number_formatting import MIB
 from labkit.clusters import node_log, server_log
 from labkit.clusters.cluster import Cluster
@@ -101,7 +102,7 @@ class _FileFollower:
 
 @contextlib.contextmanager
 def record_server_logs(run: Run, cluster: Cluster, mask: Callable[[str], str] = str) -> Iterator[None]:
-    """Store what the nodes log during the with-block in the run. `mask` removes further secrets from a message."""
+    """Store the nodes' log entries of the with-block in the run, without users' data. `mask` removes other secrets."""
     since_s, stopped = time.time(), threading.Event()
     followers: dict[str, _FileFollower | None] = {}
 
@@ -131,7 +132,9 @@ def record_server_logs(run: Run, cluster: Cluster, mask: Callable[[str], str] = 
         for name in nodes | followers:
             entries, problem = _collect_entries(run, nodes.get(name), followers.get(name), since_s)
             try:
-                texts = node_log.mask_node_secrets(nodes.get(name), [entry.message for _, entry in entries])
+                texts = node_log.mask_node_secrets(
+                    nodes.get(name), [omit_values_from_entry(each) for _, each in entries]
+                )
             except LabkitError as error:
                 texts, problem = [], f"the log could not be read: {error.reason}"
             records += [{"node": name, "problem": problem}] if problem else []

@@ -14,6 +14,7 @@ import psycopg
 from psycopg import pq
 from psycopg.postgres import types
 
+from labkit._internal.log_values import omit_values_from_error
 from labkit._internal.secret_masking import redact_passwords
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
@@ -179,7 +180,7 @@ class QueryProbe(Probe):
                 t_ns = self._run.now_ns()
             return {"t_ns": t_ns, "node": self._session.node.name, "rows": self._session.fetch_rows(self._query)}
         except ClusterError as error:
-            return {"t_ns": t_ns, "error": error.reason.partition("\n")[0]}
+            return {"t_ns": t_ns, "error": omit_values_from_error(error.reason).partition("\n")[0]}
         except ValueError as error:  # The type of a column has changed.
             return {"t_ns": t_ns, "error": redact_passwords(str(error))}
 

@@ -63,8 +63,8 @@ class AnalysisMixin:
     def passed(self) -> bool:
         """Whether the run is complete and valid, and no acknowledged row was lost. If not, `problem` says why.
 
-        Lost rows fail the run even if the replication mode allows data loss. To check only whether the measurement is
-        valid, use `answer.problems`. For a load test, lost rows are not covered here: check them with `labkit.audit`.
+        Lost rows fail the run even if the replication mode allows data loss. For a load test, the audits in its summary
+        decide, so call `labkit.audit` first. To check only whether the measurement is valid, use `answer.problems`.
         """
         return self.problem is None
 
@@ -122,8 +122,8 @@ class AnalysisMixin:
         vus, offered_per_s: float, the virtual users or the request rate of a read load; else NaN.
         in_table: bool, whether `table()` counts the request.
 
-        A report's latencies come from the rows `in_table` whose outcome is `ok`, and from the requests that hung
-        when a load ended, whose latency_ms is their waiting time so far. For writers, a request is a transaction. In a
+        A report's latencies come from the rows `in_table` whose outcome is `ok`, and from a load's requests that
+        timed out or hung, whose latency_ms is their waiting time. For writers, a request is a transaction. In a
         failover the phase is `before the fault` or `after the fault`. For a run without individual requests the frame
         is empty, and a warning says what the run has instead. Raises RunUnreadable if a file is damaged.
         """
@@ -141,7 +141,7 @@ class AnalysisMixin:
         errors_per_minute, p50_ms, p90_ms, p99_ms: float, over the requests scheduled to be sent in the interval.
         failures_per_minute: float, the same errors, in the interval in which they failed. Charts draw this column.
 
-        The latencies are NaN if no request succeeded. A read load has more columns; see `frames.per_second`.
+        The latencies are NaN if no request succeeded or timed out. A read load has more columns: `frames.per_second`.
         """
         from labkit.experiments.run_analysis_methods import tabulate_per_second
 
@@ -195,8 +195,8 @@ class AnalysisMixin:
         """Return what the servers logged during the load: one row per entry, with second, node, level and message.
 
         `second` is on the time axis of `per_second()`, and negative in the warm-up. A run of several workloads or arms
-        also has these two columns. Messages are as in `Node.log`. Warns if a log is truncated or was not recorded, as
-        on attached servers.
+        also has these two columns. Messages are as in `Node.log`, but without the values of rows, keys and parameters,
+        and the literals of statements. Warns if a log is truncated or was not recorded, as on attached servers.
         """
         from labkit.experiments.run_analysis_methods import tabulate_log
 

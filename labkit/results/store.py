@@ -21,6 +21,7 @@ import numpy as np
 
 from labkit._internal import files, paths
 from labkit._internal.listed_members import UserFacing
+from labkit._internal.log_values import omit_values_from_error
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
@@ -34,11 +35,9 @@ from labkit.results.parquet import ParquetFileWriter, RunTables
 from labkit.results.schema import (
     BLOCK_CLASSES,
     SCHEMA_VERSION,
-    SCHEMA_WITHOUT_TURNS,
     STATUSES,
     Block,
     Event,
-    LoadBlock,
     RunRecord,
     RunStartTime,
     Scalar,
@@ -178,8 +177,6 @@ class Run(AnalysisMixin, UserFacing):
                 raise TypeError(f"{type(block).__name__} is not a block of {self.experiment}")
             if block.model_extra:
                 raise TypeError(f"{type(block).__name__} has no {', '.join(block.model_extra)}")
-            if isinstance(block, LoadBlock) and block.batch is not None:
-                self.record.schema_version = SCHEMA_VERSION
             recorded = self.record.blocks
             index = next((i for i, other in enumerate(recorded) if other.block == block.block), len(recorded))
             if index == len(recorded):
@@ -200,7 +197,8 @@ class Run(AnalysisMixin, UserFacing):
         if status in ("complete", "failed"):
             (self.path / layout.DISK_RESERVE_FILE).unlink(missing_ok=True)
         self._update_digests()
-        self.record.status, self.record.problem = status, problem and sanitize.anonymize_paths(problem)
+        self.record.status = status
+        self.record.problem = problem and sanitize.anonymize_paths(omit_values_from_error(problem))
         self._write_record()
         log.info("%s: %s%s", self.experiment, status, f": {self.record.problem}" if self.record.problem else "")
 
@@ -368,7 +366,7 @@ class RunStore:
         (path / layout.DISK_RESERVE_FILE).write_bytes(bytes(_RESERVE_BYTES))
         epoch = RunStartTime(utc=now.isoformat(timespec="milliseconds"), monotonic_ns=time.monotonic_ns())
         record = get_run_record_class(experiment)(
-            schema=SCHEMA_WITHOUT_TURNS,
+            schema=SCHEMA_VERSION,
             experiment=experiment,
             status="started",
             problem=None,

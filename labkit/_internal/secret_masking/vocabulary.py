@@ -7,7 +7,7 @@ import re
 SECRET_PARAMETERS = ("basic_auth", "login_json", "register_json")
 """The labs' parameters that hold credentials. Every export masks all text in their values, in any notebook.
 
-Never remove a name: saved copies of a lab still use it.
+Never remove a name: `hand-in` and `collect` also read the executed notebooks of earlier releases.
 """
 PARAMETER_WORD = f"(?:{'|'.join(SECRET_PARAMETERS)})"
 

@@ -24,8 +24,6 @@ else:
 
 SCHEMA_VERSION = 2
 """The newest format version of a run's files. Increase it if a change makes new files unreadable to older versions."""
-SCHEMA_WITHOUT_TURNS = 1
-"""Version 2 only adds blocks that are turns. Other runs keep version 1, so that earlier releases can read them."""
 
 Status = Literal["started", "measured", "complete", "failed"]
 STATUSES: tuple[Status, ...] = ("started", "measured", "complete", "failed")
@@ -77,7 +75,13 @@ SQLSTATE_LABKIT_KILLED = "LK006"  # no outcome was recorded, because labkit was 
 SQLSTATE_UNEXPLAINED = (
     "LK007"  # a generator without per-request records, such as k6, counted a failure without a reason
 )
-TIMEOUT_SQLSTATES = (DEADLINE_EXCEEDED, "57014")  # The client's timeout races with the server's statement_timeout.
+CLIENT_TIMEOUT_SQLSTATES = (DEADLINE_EXCEEDED, "57014")  # `timeout_s` races with the server's statement_timeout.
+ALL_TIMEOUT_SQLSTATES = (*CLIENT_TIMEOUT_SQLSTATES, "25P04", "LK504")
+"""The failures whose waiting time counts as latency, because a time limit ended a request that would have taken longer.
+
+25P04 is transaction_timeout, and LK504 is the HTTP status Gateway Timeout.
+"""
+POSSIBLE_TIMEOUT_SQLSTATES = (SQLSTATE_UNEXPLAINED, "55P03")  # lock_timeout and a failed NOWAIT share 55P03
 CANNOT_CONNECT = "08001"  # libpq's code for a failure to connect
 CONNECTION_LOST = "08006"
 
@@ -93,13 +97,6 @@ class StoredModel(BaseModel, Mapping[str, Any], metaclass=ModelType):
     def with_changes(self, **changes: Any) -> Self:
         """Return a validated copy with some fields replaced. Raises pydantic.ValidationError."""
         return self.__class__.model_validate(self.as_json() | changes)
-
-    def __setstate__(self, state: dict[Any, Any]) -> None:
-        """Unpickle. Fields that are newer than the pickle get their defaults."""
-        super().__setstate__(state)
-        for name, field in type(self).model_fields.items():
-            if name not in vars(self) and not field.is_required():
-                vars(self)[name] = field.get_default(call_default_factory=True)
 
     def __getitem__(self, name: str) -> Any:
         if isinstance(verdict := vars(self).get(name), TruthyVerdictString):

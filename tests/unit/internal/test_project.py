@@ -88,4 +88,5 @@ def test_no_public_name_is_hidden_by_a_module_of_the_same_name() -> None:
     modules = {path.stem for path in (ROOT / "labkit").glob("*.py")} | {
         path.name for path in (ROOT / "labkit").iterdir() if path.is_dir()
     }
-    assert [name for name in modules & set(labkit.__all__) if not callable(getattr(labkit, name))] == []
+    not_callable = {name for name in modules & set(labkit.__all__) if not callable(getattr(labkit, name))}
+    assert not_callable == {"frames", "plots", "tables"}  # the public modules

@@ -73,7 +73,7 @@ def test_every_run_has_a_summary_and_its_requests_reproduce_the_reported_figures
 
 @shares_samples
 def test_run_table_has_a_row_per_sweep_step_and_a_pass_flag_per_durability_configuration() -> None:
-    assert labkit.open_run("969ed9").table()["vus"].tolist() == [1, 2, 4, 16] * 2
+    assert labkit.open_run("aa89a1").table()["vus"].tolist() == [1, 2, 4, 16] * 2
     cells = labkit.open_run(labkit.open_run("9ba61c")).table()
     assert cells["passed"].tolist() == (cells["losing"] == 0).tolist()
 
