@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ast
 import json
-import re
 import shutil
 import tempfile
 import time
@@ -84,19 +83,13 @@ def _list_assigned_names(source: str) -> list[str]:
 
 
 def _copy_with_parameters(original: Path, target_folder: Path, overrides: Mapping[str, object]) -> None:
-    """Copy a notebook and set parameters in it. An older lesson without `quick` gets its experiment's quick.yaml."""
-    document = json.loads(text := original.read_text(encoding="utf-8"))
-    experiment = re.search(r'from_notebook\(\\"([a-z-]+)', text)
+    """Copy a notebook and set parameters in it."""
+    document = json.loads(original.read_text(encoding="utf-8"))
     for cell in document["cells"]:
         if cell["cell_type"] == "code" and _PARAMETER_TAGS & set(cell["metadata"].get("tags", [])):
             lines = "".join(cell["source"]).splitlines()
-            assigned_names = _list_assigned_names("\n".join(lines))
-            values = dict(overrides)
-            if "quick" not in assigned_names and experiment:
-                quick = paths.configs_folder() / "experiments" / "quick" / f"{experiment[1]}.yaml"
-                values = yaml.safe_load(quick.read_text(encoding="utf-8")) | values
-            kept = [line for line in lines if line.partition(" =")[0] not in values]
-            cell["source"] = "\n".join([*kept, *(f"{name} = {value!r}" for name, value in values.items())])
+            kept = [line for line in lines if line.partition(" =")[0] not in overrides]
+            cell["source"] = "\n".join([*kept, *(f"{name} = {value!r}" for name, value in overrides.items())])
     (target_folder / original.name).write_text(json.dumps(document), encoding="utf-8")
 
 

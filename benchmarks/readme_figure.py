@@ -12,8 +12,8 @@ from typing import Any
 
 import click
 
-import labkit
 from labkit._internal import paths
+from labkit.course.labs.own_stack.example_stack import example_stack_folder
 
 IMAGE_NAMES = ("side_by_side", "own_stack")
 """The figure of each program, in the README's order."""
@@ -27,9 +27,7 @@ def run_example_stack() -> Iterator[Callable[[], None]]:
 
     def compose(*arguments: str, read_from: str = "primary") -> None:
         command = ["docker", "compose", "--progress", "quiet", "--project-name", _PROJECT, *arguments]
-        subprocess.run(
-            command, cwd=labkit.example_stack_folder(), env=os.environ | {"READ_FROM": read_from}, check=True
-        )
+        subprocess.run(command, cwd=example_stack_folder(), env=os.environ | {"READ_FROM": read_from}, check=True)
 
     try:
         compose("up", "--detach", "--wait")

@@ -44,6 +44,7 @@ PAGES = 1328
 """The size of every table, in pages. That is 300,000 of the narrowest rows."""
 _SETTINGS = {
     "shared_buffers": "32MB",  # room for one table and its index, and quick to fill with something else
+    "fsync": "off",
     "autovacuum": "off",
     "hot_standby_feedback": "off",  # it would keep VACUUM from marking new pages all-visible
     "max_parallel_workers_per_gather": "0",

@@ -108,7 +108,9 @@ def _format_row(
 @contextlib.contextmanager
 def _start_embedded_server(scale: int, name: str = "bench-scripts") -> Iterator[tuple[Node, str]]:
     """Start an embedded server with pgbench's tables. Yield the server and the folder of its binaries."""
-    provider, settings = providers.get_provider("embedded"), {"shared_preload_libraries": "pg_stat_statements"}
+    provider = providers.get_provider("embedded")
+    # Waiting for the disk would hide the differences between the clients.
+    settings = {"shared_preload_libraries": "pg_stat_statements", "synchronous_commit": "off"}
     cluster = provider.up(ClusterSpec(name=name, replicas=0, settings=settings))
     try:
         pgbench_tables.create_tables(cluster.primary(), scale)

@@ -1,6 +1,7 @@
 """Simulate how often a threshold's verdict is wrong: `python -m benchmarks.verdicts`.
 
 The limit is set to the metric's true value, which is the worst case: every `held` or `broken` verdict is then an error.
+A second table gives the number of runs with which unchanged code passes a limit on a change.
 """
 
 from __future__ import annotations
@@ -14,12 +15,18 @@ import numpy as np
 import numpy.typing as npt
 
 from labkit._internal.percentiles import percentiles
+from labkit.analysis.statistics import intervals
 from labkit.analysis.thresholds import estimates
 from labkit.analysis.thresholds.estimates import Estimate
 
 REQUESTS = 1000
 """Requests per round."""
 ROUNDS = (3, 6, 12)
+ALLOWED_DROPS = (0.3, 0.2, 0.1, 0.05)
+RUN_NOISES = (0.02, 0.05, 0.1)
+_PASS_RATE = 0.99
+_COMPARISONS = 10_000
+_MAX_RUNS = 200
 Rng = np.random.Generator
 Array = npt.NDArray[np.float64]
 LatencySampler = Callable[[Rng, int], Array]
@@ -118,12 +125,33 @@ def generate_cases() -> Iterator[SimulatedMetric]:
     yield _run_comparison_case("runs vary by 20 %", 0.2, 1)
 
 
+def count_runs_to_pass(allowed_drop: float, between_runs: float) -> int:
+    """Return the fewest runs each with which unchanged code passes a limit on a drop in 99 % of the comparisons.
+
+    The runs' throughputs are lognormal, and `between_runs` is the standard deviation of their logarithms.
+    """
+    before, after = np.random.default_rng(1).lognormal(0, between_runs, (2, _COMPARISONS, _MAX_RUNS))
+    for runs in range(intervals.MIN_ROUNDS, _MAX_RUNS + 1):
+        _, low, _ = intervals.unpaired_ratio(before[:, :runs], after[:, :runs])
+        if np.mean(low > 1 - allowed_drop) >= _PASS_RATE:
+            return runs
+    raise ValueError(f"the limit needs more than {_MAX_RUNS} runs")
+
+
+def _print_runs_to_pass() -> None:
+    noises = " | ".join(f"runs vary by {100 * noise:g} %" for noise in RUN_NOISES)
+    click.echo(f"\n| limit | {noises} |\n" + "|---" * 4 + "|")
+    for drop in ALLOWED_DROPS:
+        cells = " | ".join(str(count_runs_to_pass(drop, noise)) for noise in RUN_NOISES)
+        click.echo(f"| `requests/s > -{100 * drop:g} %` | {cells} |")
+
+
 @click.command()
 @click.option(
     "--runs", default=2000, show_default=True, type=click.IntRange(min=1), help="Simulated runs per table cell."
 )
 def main(runs: int) -> None:
-    """Print how often thresholds are wrongly held / wrongly broken, in percent."""
+    """Print how often thresholds are wrongly held / wrongly broken, in percent, and how many runs a limit needs."""
     rng = np.random.default_rng(1)
     click.echo(f"| figure | noise | {' | '.join(f'{rounds} rounds' for rounds in ROUNDS)} |\n" + "|---" * 5 + "|")
     for case in generate_cases():
@@ -132,6 +160,7 @@ def main(runs: int) -> None:
             for rounds in ROUNDS
         ]
         click.echo(f"| {case.figure} | {case.noise} | {' | '.join(cells)} |")
+    _print_runs_to_pass()
 
 
 if __name__ == "__main__":

@@ -67,7 +67,7 @@ def test_a_run_under_a_budget_records_no_more_cpu_than_the_budget(cluster):
     small = {"cluster": cluster.name, "keep_cluster": True, "users": 2000, "vus": 8, "connections": 8, "rounds": 1}
     small |= {"workloads": "get-user", "arms": "primary-only,replicas-round-robin", "duration_s": 1, "warmup_s": 0.1}
     run = labkit.run("cpu-budget", **small, node_cpus=0.1, budgets="limited", repeat_disturbed=0, interventions_s=0)
-    cpu = labkit.resources(run).query("arm == 'primary-only' and node == 'pg1' and metric == 'cpu_percent'")
+    cpu = labkit.frames.resources(run).query("arm == 'primary-only' and node == 'pg1' and metric == 'cpu_percent'")
     assert 0 < cpu["value"].mean() < 15
 
 

@@ -5,16 +5,16 @@ import dataclasses
 import pytest
 from fixtures.compose_stacks import AWKWARD, running
 from fixtures.optional_programs import needs
+from fixtures.read_findings import describe_comparisons
 
 import labkit
-from labkit.course.labs import read_finding
 
 
 @pytest.mark.usefixtures("slowed_generator")
 def test_slowed_generator_is_named(cluster):
     run = labkit.load_test(cluster, "SELECT 1", on={"a": "primary", "b": "replicas"}, vus=64, duration_s=3)
     assert set(labkit.frames.saturation(run)["kind"]) == {"generator"}
-    assert "load generator" in read_finding.describe_comparisons({"reads": run})[0]
+    assert "load generator" in describe_comparisons({"reads": run})[0]
 
 
 @needs("docker")

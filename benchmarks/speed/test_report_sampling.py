@@ -15,7 +15,7 @@ def test_every_metric_has_eight_points_per_node_and_arm(made):
 
 
 def test_the_servers_of_each_arm_are_busy(made):
-    usage = labkit.resources(made[0]).query("metric == 'cpu_percent'")
+    usage = labkit.frames.resources(made[0]).query("metric == 'cpu_percent'")
     cpu = usage.groupby(["arm", "node", "workload"])["value"].median()
     assert cpu[PRIMARY_ONLY, "pg1"].min() > 10
     assert min(cpu[REPLICAS, replica].min() for replica in ("pg2", "pg3")) > 5

@@ -55,7 +55,7 @@ _CONSISTENCY_LATENCIES = ("read_p50_ms", "read_p99_ms", "commit_p99_ms", "write_
 
 
 def write_hlog(run: Run, file: TextIO) -> None:
-    """Write the latencies of all successful requests as an HdrHistogram log.
+    """Write the latencies of all requests that succeeded or timed out as an HdrHistogram log.
 
     The log has one interval histogram per second of measured time, in time order, tagged with workload and arm
     (`get-user.primary-only`). As in HdrHistogram's own tools, values are in nanoseconds and maxima in milliseconds.

@@ -27,7 +27,10 @@ def steps() -> None:
 @click.argument("executed")
 @click.argument("options", nargs=-1, type=click.UNPROCESSED)
 def run_lab(lab: str, executed: str, options: tuple[str, ...]) -> None:
-    """Run papermill with these arguments, and print the lab's headings instead of papermill's progress."""
+    """Run papermill with these arguments, and print the lab's headings instead of papermill's progress.
+
+    An invalid run does not fail this step, but `findings`, so that the other lab runs and the report is written.
+    """
     from papermill.cli import papermill
     from papermill.engines import papermill_engines
     from papermill.exceptions import PapermillExecutionError
@@ -41,12 +44,30 @@ def run_lab(lab: str, executed: str, options: tuple[str, ...]) -> None:
             _announce_skipped_measurements(lab, dict(context.params["parameters"]))
             papermill.invoke(context)
     except PapermillExecutionError as error:
+        if _read_invalid_run_error(Path(executed)):
+            return
         click.echo("\n".join(["", *(error.traceback or [f"{error.ename}: {error.evalue}"])]), err=True)
         click.echo(f"The lab failed in cell [{error.exec_count}] of {executed}.", err=True)
         sys.exit(1)
     except KeyboardInterrupt as error:
         click.echo(f"\n{interrupts.describe_interrupt(error)}; {executed} has the results so far", err=True)
         sys.exit(interrupts.interrupt_exit_code(error))
+
+
+@steps.command("allow-invalid")
+@click.argument("executed", type=click.Path(path_type=Path))
+def allow_invalid_run(executed: Path) -> None:
+    """After a failure of papermill's own command, exit with 1 unless the lab has finished with an invalid run."""
+    if not executed.exists() or not _read_invalid_run_error(executed):
+        sys.exit(1)
+
+
+def _read_invalid_run_error(executed: Path) -> str:
+    import nbformat
+
+    from labkit.course.hand_in.execution import find_invalid_run_error
+
+    return find_invalid_run_error(nbformat.read(executed, as_version=4).cells)  # type: ignore[no-untyped-call]
 
 
 def _announce_skipped_measurements(lab: str, parameters: Mapping[str, str]) -> None:
@@ -63,7 +84,10 @@ def _announce_skipped_measurements(lab: str, parameters: Mapping[str, str]) -> N
 @click.argument("notebooks", nargs=-1, type=click.Path(path_type=Path))
 @click.option("-o", "--output", required=True, type=click.Path(path_type=Path))
 def print_findings(notebooks: tuple[Path, ...], output: Path) -> None:
-    """Print each notebook's title and the text of its finding, as in their hand-in, and then the hand-in's path."""
+    """Print each notebook's title and the text of its finding, as in their hand-in, and then the hand-in's path.
+
+    Exit with 1 if a lab had an invalid run.
+    """
     from labkit.course.hand_in import chapters, validation
     from labkit.course.hand_in.html_page import find_title, parse_markdown
 
@@ -75,6 +99,11 @@ def print_findings(notebooks: tuple[Path, ...], output: Path) -> None:
             if text := block.get_text().strip():
                 click.echo(textwrap.fill(text, width, break_on_hyphens=False))
     click.echo(f"\nhand-in   {output}")
+    errors = {notebook: error for notebook in notebooks if (error := _read_invalid_run_error(notebook))}
+    for notebook, error in errors.items():
+        click.echo(f"error: {notebook}: {error}", err=True)
+    if errors:
+        sys.exit(1)
 
 
 if __name__ == "__main__":

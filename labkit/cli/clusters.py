@@ -7,7 +7,7 @@ import dataclasses
 import datetime as dt
 import textwrap
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import Any, get_args
 
 import click
@@ -34,7 +34,7 @@ from labkit.clusters.providers import PROVIDERS, get_provider, server_exits
 from labkit.clusters.providers.attach.provider import AttachedCluster
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.interface import ClusterSpec, ClusterWasMoved
-from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS, ProviderMetadata
+from labkit.clusters.providers.provider_metadata import DOCKER, EMBEDDED, PROVIDER_DECLARATIONS, ProviderMetadata
 from labkit.clusters.reservation import (
     find_killed_run_of_cluster,
     mark_as_user_owned,
@@ -197,13 +197,10 @@ def down_command(
     """Stop a cluster's servers. Their data stays for the next `labkit up`, unless purged.
 
     A cluster that an experiment is using keeps running, and the exit code is 2. With --all the other clusters are
-    still stopped.
+    still stopped. Without --of-runs or --older-than, the output names this data folder's clusters that still run.
     """
+    _check_down_options(name, every, of_runs, age)
     several = every or of_runs
-    if several and name is not None:
-        raise BadInput(f"give --name or {'--all' if every else '--of-runs'}, not both")
-    if age is not None and not several:
-        raise BadInput("--older-than cannot be used on a single cluster; add --of-runs or --all")
     provider = get_provider(provider_name)
     existing = [
         listed
@@ -219,22 +216,53 @@ def down_command(
             if not several:
                 raise
             failures[cluster_id] = error
-        state = (
-            "absent"
-            if cluster_id not in existing
-            else "stopped"
-            if cluster_id in provider.list_cluster_names()
-            else "removed"
-        )
+        state = _describe_state_after_down(cluster_id, existing, provider.list_cluster_names())
         results.append({"name": cluster_id, "state": "left" if cluster_id in failures else state})
-    print_result(as_json, results, *(f"cluster {row['name']}: {row['state']}" for row in results))
+    lines = [f"cluster {row['name']}: {row['state']}" for row in results]
+    is_filtered = of_runs or age is not None
+    if not as_json and not is_filtered:
+        lines += _describe_running_clusters(omitted={(provider_name, failed) for failed in failures})
+    print_result(as_json, results, *lines)
     if failures:
-        reasons = "".join(
-            f"\n  - {cluster_id}: {error_text.format_error(error)}" for cluster_id, error in failures.items()
-        )
-        raise ClusterError(
-            f"{format_quantity(len(failures), 'cluster')} of {len(existing)} could not be stopped:{reasons}"
-        )
+        raise _make_down_error(failures, len(existing))
+
+
+def _check_down_options(name: str | None, every: bool, of_runs: bool, age: dt.timedelta | None) -> None:
+    """Raise BadInput if the options of `down` select both one cluster and several."""
+    several = every or of_runs
+    if several and name is not None:
+        raise BadInput(f"give --name or {'--all' if every else '--of-runs'}, not both")
+    if age is not None and not several:
+        raise BadInput("--older-than cannot be used on a single cluster; add --of-runs or --all")
+
+
+def _make_down_error(failures: Mapping[str, ClusterError], total: int) -> ClusterError:
+    reasons = "".join(f"\n  - {name}: {error_text.format_error(error)}" for name, error in failures.items())
+    return ClusterError(f"{format_quantity(len(failures), 'cluster')} of {total} could not be stopped:{reasons}")
+
+
+def _describe_state_after_down(name: str, names_before: Container[str], names_after: Container[str]) -> str:
+    if name not in names_before:
+        return "absent"
+    return "stopped" if name in names_after else "removed"
+
+
+def _describe_running_clusters(omitted: Container[tuple[str, str]]) -> Iterator[str]:
+    """Yield a line for each running cluster of this data folder, unless its provider and name are `omitted`."""
+    for declared in (EMBEDDED, DOCKER):
+        # List the folders rather than query the provider: Docker may be absent, and has other data folders' clusters.
+        for name in sorted(folder.name for folder in declared.root().glob("[!.]*/")):
+            if (declared.name, name) not in omitted and _is_running(name, declared.name):
+                hint = error_text.format_remedies([Remedy("down", "stops it", name=name, provider=declared.name)])
+                yield f"cluster {name} still runs; {hint}"
+
+
+def _is_running(name: str, provider_name: str) -> bool:
+    """Return whether a cluster has a running server; False if its state cannot be read."""
+    with contextlib.suppress(LabkitError, OSError):
+        cluster = get_provider(provider_name).find(name)
+        return cluster is not None and _has_running_node(cluster)
+    return False
 
 
 def _matches_down_filters(name: str, declared: ProviderMetadata, of_runs: bool, age: dt.timedelta | None) -> bool:

@@ -22,8 +22,8 @@ def dataset_group() -> None:
 def seed_dataset_command(users: int, locale: str, name: str, provider_name: str, as_json: bool) -> None:
     """Create the users table.
 
-    Experiments do this themselves. If the table already holds the same users, nothing changes; otherwise it is
-    replaced.
+    Experiments do this themselves. Missing users are added, and generated users beyond --users or of another locale are
+    removed. Your own rows and indexes stay.
     """
     from labkit.loadgen import dataset  # imported late, because it loads numpy
 

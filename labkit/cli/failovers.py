@@ -139,7 +139,7 @@ def switchover_command(to: str, deadline_s: float, name: str, as_json: bool) -> 
     with reserve_existing_cluster(name, DEFAULT_PROVIDER) as reserved_cluster:
         cluster = manager_status.require_managed_cluster(reserved_cluster, name)
         began = time.monotonic()
-        old, new = cluster.leader(), cluster.switchover(to, deadline_s)
+        old, new = cluster.leader(), cluster.switchover(to, deadline_s).name
         elapsed_s = time.monotonic() - began
     message = f"{new} is the primary, in place of {old}; {cluster.title} took {elapsed_s:.1f} s"
     content = {"primary": new, "old": old, "manager": cluster.manager, "took_s": round(elapsed_s, 3)}

@@ -13,11 +13,12 @@ from labkit._internal.error_text import escape_control_characters
 from labkit._internal.remedies import Remedy
 from labkit.cli.clusters import add_cluster_options, require_cluster, reserve_existing_cluster
 from labkit.cli.failovers import confirm_discarding_commits
+from labkit.clusters import tablespaces
 from labkit.clusters.capabilities import SupportsReplicaRebuild
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import SCRAM
 from labkit.clusters.providers import get_provider
-from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS
 from labkit.clusters.reservation import mark_as_user_owned
 from labkit.clusters.system import binaries
 from labkit.course.exercises.live_cluster.exercise import reject_exercise_cluster
@@ -119,6 +120,9 @@ def logs_command(node: str, lines: int, name: str, provider_name: str) -> None:
 def psql_command(context: click.Context, node: str, arguments: tuple[str, ...], name: str, provider_name: str) -> None:
     """Open psql on NODE as its administrator; ARGUMENTS go to psql, such as -c 'SELECT 1'."""
     cluster = require_cluster(name, provider_name)
+    if cluster.provider == EMBEDDED.name:
+        for argument in arguments:
+            tablespaces.check_no_external_tablespace(argument.removeprefix("--command=").removeprefix("-c"), node)
     # Prefer psql 16 or later, which supports require_auth. Without it, psql could send the password in clear text to a
     # process that has taken a dead server's port.
     owns_servers = PROVIDER_DECLARATIONS[cluster.provider].owns_servers

@@ -10,7 +10,6 @@ from tornado.web import HTTPError
 
 from labkit._internal import paths
 from labkit.cli import section_anchors
-from labkit.course import outline
 
 
 class ReadOnlyNotebookContentsManager(AsyncLargeFileManager):  # type: ignore[misc]
@@ -35,17 +34,10 @@ class ReadOnlyNotebookContentsManager(AsyncLargeFileManager):  # type: ignore[mi
     async def get(self, path: str, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Return a file or a folder listing.
 
-        The listing of notebooks/ shows only the current lessons and the labs. Notebooks under the names of older
-        releases are hidden, but can still be opened. The manual gets its section anchors here, because in a checkout
-        its pages are the originals; `save` removes them again.
+        The manual gets its section anchors here, because in a checkout its pages are the originals; `save` removes them
+        again.
         """
         model: dict[str, Any] = await super().get(path, *args, **kwargs)
-        if (
-            model["type"] == "directory"
-            and model["content"]
-            and self._resolve_path(path) == paths.notebooks_folder().resolve()
-        ):
-            model["content"] = [entry for entry in model["content"] if entry["name"] in (*outline.LESSONS, paths.LABS)]
         if self._is_manual_text(model, path):
             model["content"] = section_anchors.add_anchors(model["content"])
         return model

@@ -104,7 +104,7 @@ def compare_command(
     experiment. A significant difference needs three runs each in A and B. If A is `previous`, it is the run before B.
     A label stands for all runs that have it. If A or B mixes numbers of users, each number is compared separately.
 
-    With --expect, the exit code is 1 if B violates a threshold or a run is not valid. --expect also works for
+    With --expect, the exit code is 1 unless the runs are valid and every threshold held. --expect also works for
     failover runs.
     """
     a, b = compare.open_baseline_and_candidate(runs_a, runs_b, expectations.open_run)

@@ -1,4 +1,4 @@
-"""The options --expect, --strict and --junit, shared by `run`, `import`, `report` and `compare`.
+"""The options --expect, --no-strict and --junit, shared by `run`, `import`, `report` and `compare`.
 
 Modules that read runs are slow to load, so they are imported inside the functions.
 """
@@ -61,31 +61,30 @@ class ThresholdOptions:
 
 
 def add_threshold_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add --expect, --strict and --junit to a command, which receives them as the argument `expectations`."""
+    """Add --expect, --no-strict and --junit to a command, which receives them as the argument `expectations`."""
 
     @click.option(
         "--expect",
         multiple=True,
         metavar="THRESHOLD",
-        help="Exit with 1 if THRESHOLD is violated; repeatable. Examples: 'p99 < 50 ms', 'errors < 0.1 %', 'lost = 0', "
-        "'outage < 5 s', or a change: 'requests/s > -5 %'.",
+        help="Exit with 1 unless THRESHOLD held; repeatable. Examples: 'p99 < 500 ms', 'errors < 0.1 %', 'lost = 0', "
+        "'outage < 5 s', or a change: 'requests/s > -30 %'.",
     )
-    @click.option("--strict", is_flag=True, help="Also exit with 1 if a threshold is inconclusive.")
+    @click.option("--strict/--no-strict", default=None, help="With --no-strict, an inconclusive threshold passes.")
     @click.option("--junit", type=click.Path(dir_okay=False, path_type=Path), help="Write the verdicts as JUnit XML.")
     @functools.wraps(command)
     def call_with_threshold_options(
-        *, expect: tuple[str, ...], strict: bool, junit: Path | None, **others: Any
+        *, expect: tuple[str, ...], strict: bool | None, junit: Path | None, **others: Any
     ) -> None:
         thresholds, problems = parser.parse_thresholds(expect)
         if not expect:
-            problems += [
-                f"{name} needs --expect" for name, given in (("--strict", strict), ("--junit", junit)) if given
-            ]
+            given = {"--strict": strict is True, "--no-strict": strict is False, "--junit": junit}
+            problems += [f"{name} needs --expect" for name, value in given.items() if value]
         if junit and (reason := _explain_unwritable_junit_file(junit)):
             problems.append(f"--junit: {reason}")
         elif junit:
             junit.unlink(missing_ok=True)  # if the command fails, CI must not read a stale file
-        command(expectations=ThresholdOptions(thresholds, problems, strict, junit), **others)
+        command(expectations=ThresholdOptions(thresholds, problems, strict is not False, junit), **others)
 
     return call_with_threshold_options
 

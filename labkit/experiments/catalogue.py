@@ -19,7 +19,7 @@ from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.report import run_summary as summaries
 from labkit.analysis.summaries import html, plain_text
 from labkit.analysis.summaries.caveats import prepend_observed_facts
-from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
+from labkit.errors import BadInput, LabkitError, RunDamaged, RunError, RunInvalid
 from labkit.experiments import notebook_results
 from labkit.experiments.experiment_declaration import RUN_KINDS, Experiment, NonExperimentRunKind
 from labkit.kit.parameters import sensitive_parameters
@@ -103,8 +103,8 @@ def _build_for_record(run: Run, build: Callable[[Run], object], _record_json: st
 def verdicts(run: Run, fail_if: FailIf = "never") -> SentenceList:
     """Return the conclusions of a run as a list of sentences.
 
-    With `fail_if="invalid"`, raise RunError for an invalid run. With "disturbed", also raise it if other programs used
-    CPU during the measurement.
+    With `fail_if="invalid"`, raise RunInvalid, a RunError, for an invalid run. With "disturbed", also raise RunError if
+    other programs used CPU during the measurement.
     """
     if fail_if not in get_args(FailIf):
         raise BadInput(f"fail_if: {fail_if!r} is not among {', '.join(get_args(FailIf))}")
@@ -113,7 +113,8 @@ def verdicts(run: Run, fail_if: FailIf = "never") -> SentenceList:
     if fail_if == "disturbed" and summaries.had_cpu_interference(run):
         reasons.append(f"was disturbed: {name_other_programs_in(run)} used CPU during the measurement")
     if reasons:
-        error = RunError(f"run {run.id} {', and '.join(reasons)} (fail_if is {fail_if})")
+        error_type = RunInvalid if run_answer.problems else RunError
+        error = error_type(f"run {run.id} {', and '.join(reasons)} (fail_if is {fail_if})")
         error.exit_code = 1
         raise error
     return plain_text.list_summary_sentences(run_answer)

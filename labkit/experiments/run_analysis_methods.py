@@ -24,10 +24,10 @@ from labkit.analysis.frames import (
 )
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.request_stats import tabulate_sweep_steps
-from labkit.analysis.summaries.audit_summary import add_audit_result
+from labkit.analysis.summaries.audit_summary import add_audit_result, select_decisive_audits
 from labkit.errors import LabkitError, RunDamaged, RunUnreadable
 from labkit.experiments import catalogue, notebook_results
-from labkit.results import layout
+from labkit.results import layout, stored_audits
 from labkit.results.checkers import completeness
 from labkit.results.schema import BuiltinFailoverBlock, LoadBlock, ManagedFailoverBlock
 from labkit.results.schema.answer import Answer, list_setup_lines
@@ -66,7 +66,16 @@ def explain_failure(run: Run) -> str | None:
     """Return the reason why a run did not pass, or None if it passed."""
     if run.record.problem:
         return run.record.problem
-    return "; ".join([*describe_lost_rows(run), *_list_validity_problems(run)]) or None
+    return "; ".join([*describe_lost_rows(run), *_describe_audited_losses(run), *_list_validity_problems(run)]) or None
+
+
+def _describe_audited_losses(run: Run) -> list[str]:
+    """Return a phrase for each audit in the run's summary that found lost rows."""
+    try:
+        audits = stored_audits.read_audits(run.path)
+    except LabkitError:  # a damaged audit is among the validity problems
+        return []
+    return [audit.describe_counts() for audit in select_decisive_audits(audits) if audit.lost]
 
 
 def _list_validity_problems(run: Run) -> Sequence[str]:
@@ -235,9 +244,9 @@ def tabulate_samples(run: Run, name: str) -> pd.DataFrame:
 
 def plot(run: Run, metrics: str | Sequence[str] | None, options: Mapping[str, Any]) -> Figure:
     """Plot the given metrics over time, with the arms side by side."""
-    from labkit.analysis import plots  # loads matplotlib
+    from labkit.analysis.plots import over_time  # loads matplotlib
 
-    return plots.side_by_side(run, metrics, **options)
+    return over_time.side_by_side(run, metrics, **options)
 
 
 def build_mime_bundle(run: Run) -> dict[str, Any]:

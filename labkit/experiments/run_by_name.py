@@ -1,13 +1,12 @@
-"""`labkit.run` and `labkit.from_notebook`, which look an experiment up by its name."""
+"""`labkit.run`, which looks an experiment up by its name."""
 
 from __future__ import annotations
 
 import importlib
 import inspect
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Executor
-from typing import Any
 
 from labkit.analysis.thresholds import parser
 from labkit.errors import BadInput
@@ -26,6 +25,7 @@ def run(
     label: str = "",
     note: str = "",
     expect: str | Sequence[str] = (),
+    strict: bool = True,
     **parameters: object,
 ) -> Run:
     """Run an experiment on real servers, and return the recorded run.
@@ -33,10 +33,12 @@ def run(
         run = labkit.run("failover", mode="ANY 1")
         assert run.passed, run.problem
 
-    The experiments and their parameters are the same as for the command `labkit run`. `name` may also be the result of
-    `from_notebook`. With `run_id`, nothing is executed and that recorded run is returned. `quick=True` runs the short
-    version. `executor` runs the load generators elsewhere, if the experiment supports it: see docs/load.md.
-    `label` names the run, and `note` is stored with it. `expect` takes thresholds; RunError is raised if one is broken.
+    The experiments and their parameters are the same as for the command `labkit run`. `name` may also be a set of
+    parameters, such as `labkit.Failover(mode="ANY 1")`. With `run_id`, nothing is executed and that recorded run is
+    returned. `quick=True` runs the short version. `executor` runs the load generators elsewhere, if the experiment
+    supports it: see docs/load.md.
+    `label` names the run, and `note` is stored with it. `expect` takes thresholds; RunError is raised unless all held,
+    or with `strict=False` if one is broken.
 
     Raises BadInput, listing every problem, before anything starts, and another LabkitError if the run cannot finish. A
     run that finishes but does not pass is returned, unless `fail_if` is given here: see `verdicts`.
@@ -58,7 +60,7 @@ def run(
     with run_labels.label_new_runs(label, note):
         result = open_recorded_run(validated) if validated.run_id else _execute_experiment(validated, executor)
     if thresholds:
-        threshold_checks.raise_unless_thresholds_pass(thresholds, result)
+        threshold_checks.raise_unless_thresholds_pass(thresholds, result, strict=strict)
     # Apply `fail_if` only if it was passed to this call. A notebook applies the value from its parameter cell itself,
     # after it has shown its results.
     if "fail_if" in values:
@@ -74,11 +76,3 @@ def _execute_experiment(parameters: ServerParameters, executor: Executor | None)
         raise BadInput(f"executor: {experiment.name} runs its load on this machine; omit executor")
     result: Run = runner(parameters) if executor is None else runner(parameters, executor=executor)
     return result
-
-
-def from_notebook(name: str, namespace: Mapping[str, Any]) -> Any:
-    """Return an experiment's parameters as set by a notebook's cells, each as an attribute. Pass `globals()`.
-
-    Raises BadInput listing every problem, including misspelt names.
-    """
-    return catalogue.get_experiment(name).parameters.from_notebook(namespace)

@@ -31,19 +31,19 @@ def expect(
     run: RunReference | Sequence[RunReference],
     *thresholds: str,
     against: RunReference | Sequence[RunReference] = (),
-    strict: bool = False,
+    strict: bool = True,
 ) -> ThresholdReport:
     """Check thresholds against a run's 95 % confidence intervals. Each verdict is "held", "broken" or "cannot tell".
 
-        assert labkit.expect(run, "p99 < 50 ms", "errors < 0.1 %", "replicas: requests/s > +20 %")
-        assert labkit.expect("with index", "p99 < +10 %", against="before")
+        assert labkit.expect(run, "p99 < 500 ms", "errors < 0.1 %")
+        assert labkit.expect("with index", "requests/s > -30 %", against="before")  # five runs each
 
     `run` and `against` are each a run, its name, several runs, or their label. Without `against`, a label means its
     newest run. A signed limit, such as +10 %, is a change relative to the runs in `against`, or else to the run's own
     baseline arm. docs/papermill.md#thresholds lists all thresholds.
 
-    The result is true unless a threshold is broken or a run is invalid; with `strict`, it is true only if all
-    thresholds held. It has the methods `table()` and `junit(path)`. Raises BadInput listing every invalid threshold.
+    The result is true if the runs are valid and every threshold held. With `strict=False`, "cannot tell" passes too.
+    It has the methods `table()` and `junit(path)`. Raises BadInput listing every invalid threshold.
     """
     parsed, problems = parser.parse_thresholds(thresholds)
     baseline_runs = resolve_runs(against, open_exact_run)
@@ -127,9 +127,9 @@ def _list_planned_targets(p: ServerParameters) -> list[ThresholdTarget] | None:
     return None
 
 
-def raise_unless_thresholds_pass(thresholds: Sequence[Threshold], run: Run) -> None:
+def raise_unless_thresholds_pass(thresholds: Sequence[Threshold], run: Run, *, strict: bool) -> None:
     """Raise RunError, with the verdicts, unless the run passes the thresholds."""
-    if not (verdicts := evaluation.evaluate_thresholds(thresholds, [run])):
+    if not (verdicts := evaluation.evaluate_thresholds(thresholds, [run], strict=strict)):
         error = RunError(f"run {run.id}\n{verdicts}")
         error.exit_code = 1
         raise error

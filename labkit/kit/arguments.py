@@ -309,7 +309,7 @@ def _find_required_users(
         hint = "`labkit.seed(cluster, users=100_000)` fills it"
         if first.is_standalone:
             hint += f" on the primary, and {first.name} needs a copy of it, such as from a subscription"
-        problems.append(f"workload: {workload} needs an up-to-date users table; {hint}")
+        problems.append(f"workload: {workload} needs an up-to-date users table with its generated rows; {hint}")
     return seeded
 
 

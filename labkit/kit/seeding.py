@@ -40,8 +40,14 @@ def seed(
         progress: a factory for the progress bars.
 
     A replica whose WAL replay is paused, or delayed by more than 5 s, is not waited for; a warning names it.
-    If the table already has these rows, they are not loaded again. If seeding is interrupted, the next call repeats it.
-    Raises BadInput for an invalid argument, or ClusterError if the disk is too small or a server returns an error.
+    If seeding is interrupted, the next call completes it.
+
+    Seeding adds the generated rows that the table lacks, as after TRUNCATE, and removes those of a larger size or
+    another locale or seed. Your own rows, indexes, constraints and views stay, as do updates of the rows that remain.
+    If you have added a column, a trigger or a foreign key that references the table, seeding refuses to remove rows.
+
+    Raises BadInput for an invalid argument, or ClusterError if it refuses, the disk is too small or a server returns an
+    error.
     """
     if isinstance(spec, DatasetSpec):
         return dataset.seed(cluster, spec, progress)

@@ -20,6 +20,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import COMPOSE, DOCKER, EMBEDDED, ProviderName
 from labkit.clusters.reservation import (
     cancel_teardown,
+    claim_lab_cluster,
     mark_as_user_owned,
     read_run_id_marker,
     remove_markers,
@@ -48,7 +49,7 @@ def up(
     stores: int | None = None,
     makes_tables: bool = True,
     seeds: bool | None = None,
-    node_memory: str = "",
+    node_memory: str | None = None,
 ) -> Cluster:
     """Start a cluster of one primary `pg1` and its replicas `pg2` …, or return it if it is already running.
 
@@ -68,7 +69,8 @@ def up(
     that a new `preset` resets `timings`.
 
     In Docker, `node_memory`, such as "1g", limits each server's memory, and must leave room beside shared_buffers. It
-    overrides $LABKIT_NODE_MEMORY. A later call with another limit, or none, recreates the containers with their data.
+    overrides $LABKIT_NODE_MEMORY. An existing cluster keeps its limit, and `node_memory=""` removes it. A change
+    recreates the containers with their data.
 
     On attached servers, `makes_tables` checks the privilege to create labkit's tables, and `seeds` checks the privilege
     to fill the users table. By default, a database with its own `users` table is accepted, and only `labkit.seed`
@@ -83,6 +85,7 @@ def up(
         startup_checks.check_spec(ClusterSpec(name, replicas, base_port, settings))
         private_folders.create_private_folder(cluster_provider.declaration.root())
         cancel_teardown(cluster_provider.declaration.name, name)
+        claim_lab_cluster(cluster_provider.declaration.name, name)
     relocate_if_moved(name, provider)
     if provider == EMBEDDED.name:
         manager_record = record.read(name)
@@ -114,10 +117,7 @@ def up(
                 Remedy("recreate", "deletes its data", name=name, manager=manager),
             ],
         )
-    if manager == "external":
-        from labkit.ha.managers import external_cluster
-
-        return external_cluster.ExternalCluster(external_cluster.attach_cluster(name))
+    chosen_manager = managers.get_manager(manager_record.manager if manager_record else str(manager))
     cluster_state = state.read_cluster_state(paths.clusters_folder(), name)
     if added := [node.name for node in cluster_state.nodes if node.added] if cluster_state else []:
         raise Declined(
@@ -144,16 +144,14 @@ def up(
     reservation = contextlib.nullcontext() if manager_record else reserve_cluster(EMBEDDED.name, name)
     with reservation, local_ports.hold_chosen_ports():
         mark_as_user_owned(EMBEDDED.name, name)
-        return managers.get_manager(manager_record.manager if manager_record else str(manager)).up(
-            replace(spec, replicas=unwrap_numpy(replicas))
-        )
+        return chosen_manager.up(replace(spec, replicas=unwrap_numpy(replicas)))
 
 
-def _check_node_memory(node_memory: object, provider: str) -> str:
+def _check_node_memory(node_memory: object, provider: str) -> str | None:
     """Return a memory limit as text. Raises BadInput if the provider cannot limit memory."""
     if node_memory and provider != DOCKER.name:
         raise BadInput(f"node_memory: only the provider {DOCKER.name} can limit memory, not {provider}")
-    return str(node_memory or "")
+    return None if node_memory is None else str(node_memory or "")
 
 
 def relocate_if_moved(name: str, provider: str) -> None:
@@ -195,7 +193,7 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
 
         labkit.down("mine", purge=True)
 
-    Raises ClusterError while an experiment is using the cluster.
+    Raises ClusterError while an experiment is using the cluster, and for a purge of another folder's Docker cluster.
     """
     if provider == COMPOSE.name or getattr(name, "provider", None) == COMPOSE.name:
         remedy = make_text_remedy(
@@ -210,6 +208,7 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
         cluster_provider.down(name, purge=purge)
         remove_markers(provider_name, name, "run", "kept")
         if purge:
+            remove_markers(provider_name, name, "claimed")
             mark_as_user_owned(provider_name, name)
 
 

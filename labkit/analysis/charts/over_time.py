@@ -250,7 +250,7 @@ class _LoadTimeSeries:
         if metric.frame != "ecdf":
             return metric_series.read_rows(self._a[0], metric).assign(run="A")
         blocks = (block for run in self.runs for block in measured_blocks.read_measured_blocks(run))
-        if self._b and any(block.successful_requests for block in blocks):
+        if self._b and any(block.timed_requests for block in blocks):
             return compare.tabulate_latency_ecdfs(self._a, self._b)
         return frames.ecdf(self._a[0]).assign(run="A")
 

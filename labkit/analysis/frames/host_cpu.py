@@ -189,6 +189,20 @@ def disturbed_blocks(run: Run) -> frozenset[int]:
     return frozenset(number for number, is_disturbed in verdicts.items() if is_disturbed)
 
 
+def compute_disturbed_cpu_share(run: Run, blocks: Sequence[Block]) -> float:
+    """Return the share of the cores that other programs and the hypervisor took, averaged over some blocks of a run.
+
+    A block that they did not disturb counts as 0, and so does one whose CPU usage is unknown.
+    """
+    disturbed, usage_by_block = disturbed_blocks(run), cpu_usage_by_block(run)
+    taken_s = sum(
+        block.measured_s * usage.external_cores / usage.cores
+        for block in blocks
+        if block.block in disturbed and (usage := usage_by_block[block.block])
+    )
+    return taken_s / sum(block.measured_s for block in blocks) if taken_s else 0.0
+
+
 def unaccounted(run: Run) -> list[str]:
     """Return a one-sentence warning if other programs' CPU usage is unknown for some blocks; otherwise empty.
 

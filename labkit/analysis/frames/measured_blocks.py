@@ -25,10 +25,11 @@ from labkit.errors import RunUnreadable
 from labkit.results import throughput
 from labkit.results.parquet import RowGroupLocation, RunTables
 from labkit.results.schema import (
+    ALL_TIMEOUT_SQLSTATES,
+    POSSIBLE_TIMEOUT_SQLSTATES,
     RECORDING,
     SQLSTATE_DROPPED,
     SQLSTATE_UNEXPLAINED,
-    TIMEOUT_SQLSTATES,
     GeneratorSummary,
     LoadBlock,
 )
@@ -58,17 +59,20 @@ class RequestArrays:
     ok: BoolArray
     due: BoolArray  # whether the request counts towards latencies and errors; see `LoadBlock.counted_mask`
     completed: BoolArray  # whether the request's response arrived in the measured part
-    hanging: BoolArray  # see `select_hanging_requests`
+    timed_out: BoolArray  # see `OpsRowGroup.timed_out`
+
+    @property
+    def timed(self) -> BoolArray:
+        """The mask of the requests that latency statistics cover: the successful ones, and those that timed out.
+
+        A timeout is an error, but its waiting time also counts as latency. Otherwise a request that never gets a
+        response would leave a better p99 than one that gets it late.
+        """
+        return self.ok | self.timed_out
 
     def get_latencies_ms(self, column: LatencyKind) -> Float32Array:
-        """Return the times in ms that latency statistics cover: of successful requests, and of hanging ones so far."""
-        return self._get_times_ms(column, self.ok | self.hanging)
-
-    def get_successful_latencies_ms(self, column: LatencyKind) -> Float32Array:
-        """Return each successful request's latency, connection wait or service time in ms, as `column` selects."""
-        return self._get_times_ms(column, self.ok)
-
-    def _get_times_ms(self, column: LatencyKind, selection: BoolArray) -> Float32Array:
+        """Return each `timed` request's latency, connection wait or service time in ms, as `column` selects."""
+        selection = self.timed
         if column == "latency":
             return self.latency_ms[selection]
         if column == "wait":
@@ -104,15 +108,9 @@ class OpsRowGroup:
         self.states, self.state_codes = (
             _decode_categorical(frame["sqlstate"]) if "sqlstate" in frame else (outcomes[:0], codes[:0])
         )
-
-
-def select_hanging_requests(timed_out: BoolArray, done_ns: npt.NDArray[np.int64], load_end_ns: int) -> BoolArray:
-    """Return a mask of the requests that were waiting when the load ended, and then timed out or were abandoned.
-
-    They are errors, but their waiting time also counts as latency. Otherwise a hang that outlasts the load would leave
-    a better p99 than one that ends in time.
-    """
-    return timed_out & (done_ns >= load_end_ns)
+        has_timeout_state = np.isin(self.states, ALL_TIMEOUT_SQLSTATES)[self.state_codes]
+        # The requests that timed out, or hung when the load stopped. k6 logs no duration if connecting timed out.
+        self.timed_out: BoolArray = has_timeout_state & (self.latency_ns > 0)
 
 
 def _decode_categorical(column: pd.Series[Any]) -> tuple[npt.NDArray[np.object_], npt.NDArray[Any]]:
@@ -155,9 +153,12 @@ class MeasuredBlock:
     fastest_ms: float = np.inf  # the lowest latency of the `timed_requests`
     slowest_ms: float = -np.inf
     counts: dict[LatencyKind, BucketCounts] = field(default_factory=dict)  # latency histograms for exact percentiles
-    _pieces: list[_RequestChunk] = field(default_factory=list)  # a published constructor argument: do not rename
-    hanging: int = 0  # the errors that `select_hanging_requests` selects
-    longest_hang_ms: float = 0.0
+    _chunks: list[_RequestChunk] = field(default_factory=list)
+    timeouts: int = 0  # the errors that count as latency; see `RequestArrays.timed`
+    shortest_timeout_ms: float = np.inf
+    longest_timeout_ms: float = 0.0
+    # The longest wait of a failed request that latency omits, but that may have timed out; inf if it is unknown.
+    possible_timeout_ms: float = 0.0
     load_end_ns: int | None = None  # set if `facts` is only a segment of a load
     unknown: int = 0  # the errors whose outcome is unknown: writes that may have committed
     service_limit_ns: int | None = None  # see `throughput.estimate_service_limits_ns`
@@ -174,8 +175,8 @@ class MeasuredBlock:
 
     @property
     def timed_requests(self) -> int:
-        """The number of requests that latency statistics cover: the successful and the hanging ones."""
-        return self.successful_requests + self.hanging
+        """The number of requests that latency statistics cover: the successful ones, and those that timed out."""
+        return self.successful_requests + self.timeouts
 
     def get_block_fields(self, *names: str) -> dict[str, Any]:
         """Return the named attributes of the underlying LoadBlock, for the first columns of a DataFrame row."""
@@ -193,14 +194,24 @@ class MeasuredBlock:
         self.right_wait_ms = np.nan
         self.fastest_ms = summary.percentiles_ms.get("0", np.nan)
         self.slowest_ms = summary.percentiles_ms.get("100", np.nan)
+        self.possible_timeout_ms = np.inf if summary.errors else 0.0
 
     def list_row_groups(self) -> list[RowGroupLocation]:
         """List the row groups of `ops` that hold the block's requests, for reading further columns."""
-        return [chunk.location for chunk in self._pieces]
+        return [chunk.location for chunk in self._chunks]
+
+    def read_timeouts(self) -> pd.MultiIndex:
+        """Return (start_ns, latency_ns) of the block's requests that timed out. Raises RunUnreadable."""
+        times_ns = [np.empty((2, 0), np.int64)]
+        for location in self.list_row_groups() if self.timeouts else ():
+            batch = _read_row_group(location)
+            selected = batch.timed_out & (batch.block == self.facts.block)
+            times_ns.append(np.stack([batch.start_ns[selected], batch.latency_ns[selected]]))
+        return pd.MultiIndex.from_arrays(list(np.hstack(times_ns)))
 
     def iter_request_chunks(self) -> Iterator[RequestArrays]:
         """Yield the block's requests in chunks, in the order they were written. Raises RunUnreadable."""
-        return ((rows := self._read_chunk(chunk)).select(rows.due) for chunk in self._pieces)
+        return ((rows := self._read_chunk(chunk)).select(rows.due) for chunk in self._chunks)
 
     def iter_time_bins(
         self, width_s: float, count: int | None = None, *, asked: bool = False
@@ -215,7 +226,7 @@ class MeasuredBlock:
         """
         last_bin = np.inf if count is None else count - 1
         edges, buffered_rows = [0.0], 0
-        for chunk in sorted(self._pieces, key=lambda chunk: chunk.get_first_time_s(asked=asked)):
+        for chunk in sorted(self._chunks, key=lambda chunk: chunk.get_first_time_s(asked=asked)):
             span = min(chunk.get_first_time_s(asked=asked) // width_s, last_bin)
             if buffered_rows + chunk.count > ROWS_PER_PASS and span > edges[-1]:
                 edges, buffered_rows = [*edges, span], 0
@@ -225,7 +236,7 @@ class MeasuredBlock:
             # end times have float32 rounding errors. The loop below selects the exact requests.
             overlapping_chunks = [
                 chunk
-                for chunk in self._pieces
+                for chunk in self._chunks
                 if chunk.last_done_s >= (first - 1) * width_s
                 and chunk.get_first_time_s(asked=asked) <= (end + 1) * width_s
             ]
@@ -257,8 +268,7 @@ class MeasuredBlock:
     def _read_chunk(self, chunk: _RequestChunk) -> RequestArrays:
         if chunk.rows is not None:
             return chunk.rows
-        table = RunTables(chunk.location.part.parents[1]).read_row_group_at(chunk.location, _COLUMNS)
-        return _select_requests(OpsRowGroup(table), self.facts, self.load_end_ns)[0]
+        return _select_requests(_read_row_group(chunk.location), self.facts, self.load_end_ns)[0]
 
     def _add_row_group(self, batch: OpsRowGroup, location: RowGroupLocation, *, keep: bool) -> None:
         """Add this block's requests from one row group to the totals. With `keep`, also cache the requests."""
@@ -269,15 +279,13 @@ class MeasuredBlock:
         first_due_s = float(rows.scheduled_start_s.min())
         first_done_s = float(rows.done_s.min())
         last_done_s = float(rows.done_s.max())
-        self._pieces.append(
+        self._chunks.append(
             _RequestChunk(location, len(rows.ok), first_due_s, first_done_s, last_done_s, rows if keep else None)
         )
         self.unknown += int(batch.unknown[in_block][rows.due].sum())
         rows, codes = rows.select(rows.due), batch.state_codes[in_block][rows.due]
         self.requests += len(rows.ok)
-        self.errors.update(batch.states[codes[~rows.ok]].tolist())
-        self.hanging += int(rows.hanging.sum())
-        self.longest_hang_ms = float(rows.latency_ms[rows.hanging].max(initial=self.longest_hang_ms))
+        self._add_failures(rows.select(~rows.ok), batch.states[codes[~rows.ok]])
         latency = rows.get_latencies_ms("latency")
         self.latency_ms += float(rows.latency_ms.sum(dtype=np.float64))
         self.right_latency_ms += float(latency.sum(dtype=np.float64))
@@ -290,6 +298,15 @@ class MeasuredBlock:
             self.counts[column] = (
                 BucketCounts.merge([self.counts[column], new_counts]) if column in self.counts else new_counts
             )
+
+    def _add_failures(self, failed: RequestArrays, states: npt.NDArray[np.object_]) -> None:
+        self.errors.update(states.tolist())
+        self.timeouts += int(failed.timed_out.sum())
+        timeouts_ms = failed.latency_ms[failed.timed_out]
+        self.shortest_timeout_ms = float(timeouts_ms.min(initial=self.shortest_timeout_ms))
+        self.longest_timeout_ms = float(timeouts_ms.max(initial=self.longest_timeout_ms))
+        possible_timeouts_ms = failed.latency_ms[np.isin(states, POSSIBLE_TIMEOUT_SQLSTATES)]
+        self.possible_timeout_ms = float(possible_timeouts_ms.max(initial=self.possible_timeout_ms))
 
     def _add_responses(self, batch: OpsRowGroup) -> None:
         """Add a row group's responses to the throughput counters: `answers` (successful) and `ended` (all).
@@ -309,8 +326,12 @@ class MeasuredBlock:
 
     def _drop_cached_rows(self) -> None:
         """Free the cached requests; they are read from disk again when needed."""
-        for chunk in self._pieces:
+        for chunk in self._chunks:
             chunk.rows = None
+
+
+def _read_row_group(location: RowGroupLocation) -> OpsRowGroup:
+    return OpsRowGroup(RunTables(location.part.parents[1]).read_row_group_at(location, _COLUMNS))
 
 
 def _total_from_mean(count: int, mean: float | None) -> float:
@@ -326,7 +347,6 @@ def _select_requests(
     completed = load_block.completed_mask(start_ns, latency_ns)
     selected = (batch.block == load_block.block) & (due | completed)
     done_ns = start_ns[selected] + latency_ns[selected]
-    timed_out = np.isin(batch.states, TIMEOUT_SQLSTATES)[batch.state_codes[selected]]
     rows = RequestArrays(
         ((done_ns - load_block.warm_until_ns) / 1e9).astype(np.float32),
         (latency_ns[selected] / 1e6).astype(np.float32),
@@ -334,7 +354,7 @@ def _select_requests(
         batch.ok[selected],
         due[selected],
         completed[selected],
-        select_hanging_requests(timed_out, done_ns, load_end_ns or load_block.to_ns),
+        batch.timed_out[selected],
     )
     return rows, selected
 
@@ -414,7 +434,7 @@ def split_into_segments(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
     slices = np.full((2, SEGMENTS * SLICES_PER_SEGMENT), np.nan)
     width_s = block.measured_s / SEGMENTS / SLICES_PER_SEGMENT
     for number, rows in block.iter_time_bins(width_s, SEGMENTS * SLICES_PER_SEGMENT):
-        latency_ms = rows.get_successful_latencies_ms("latency")
+        latency_ms = rows.latency_ms[rows.ok]
         slices[:, number] = len(latency_ms), np.log(latency_ms + 1e-3).mean() if len(latency_ms) else np.nan
     factor = min(20.0, max(compute_interval_widening_factor(series, SEGMENTS) for series in slices))
     load_block = block.facts

@@ -27,9 +27,7 @@ NODE_METRICS = {metric.wide: metric.columns for metric in _WIDE if metric.nodes 
 """Column name -> the metrics of `resources` that are summed for it."""
 HOST_METRICS: dict[str, tuple[str, ...]] = {"load1": ("load1",), "runnable": ("runnable",)}
 HOST_METRICS |= {metric.wide: metric.columns for metric in _WIDE if metric.nodes == "host"}
-_ADDED_COLUMNS = ("node_load",)  # These come last, so that the columns of earlier releases keep their positions.
 _COLUMNS = ["workload", "arm", "second", "node", "role", *NODE_METRICS, *HOST_METRICS]
-_COLUMNS = [*(name for name in _COLUMNS if name not in _ADDED_COLUMNS), *_ADDED_COLUMNS]
 _SAMPLED_METRICS = list(dict.fromkeys(name for m in METRICS if m.frame == "resources" for name in m.columns))
 _LAG_METRICS = ("lag_bytes", "lag_s")
 _BIN_HALF_WIDTH = 0.6

@@ -19,7 +19,7 @@ from labkit.analysis.frames.utilisation_and_validity import find_error_rate_prob
 from labkit.errors import RunUnreadable
 from labkit.results import json_files, layout
 from labkit.results.checkers.offered_load import has_too_many_errors
-from labkit.results.schema import CANNOT_CONNECT, SQLSTATE_DROPPED, TIMEOUT_SQLSTATES, LoadBlock, RouteBlock
+from labkit.results.schema import CANNOT_CONNECT, CLIENT_TIMEOUT_SQLSTATES, SQLSTATE_DROPPED, LoadBlock, RouteBlock
 from labkit.results.schema.answer import (
     CONTAINER_EXIT_TAG,
     NO_PORTS_TAG,
@@ -111,7 +111,7 @@ def _count_failures(blocks: Sequence[LoadBlock]) -> Counter[str]:
 
 
 def _count_overload_failures(failures: Counter[str]) -> int:
-    return sum(failures[state] for state in (*TIMEOUT_SQLSTATES, SQLSTATE_DROPPED))
+    return sum(failures[state] for state in (*CLIENT_TIMEOUT_SQLSTATES, SQLSTATE_DROPPED))
 
 
 def _has_mostly_hard_failures(blocks: Sequence[LoadBlock]) -> bool:

@@ -18,7 +18,7 @@ from labkit._internal.names import API
 from labkit._internal.sync_replication_setting import ASYNC
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.service_periods import list_tenures
-from labkit.results.schema import CANNOT_CONNECT, SQLSTATE_DROPPED, TIMEOUT_SQLSTATES, LoadBlock
+from labkit.results.schema import CANNOT_CONNECT, CLIENT_TIMEOUT_SQLSTATES, SQLSTATE_DROPPED, LoadBlock
 from labkit.results.schema.events import ProbeRecovered, UserOperation
 from labkit.results.store import Run
 
@@ -28,7 +28,7 @@ _SIGNAL_TOLERANCE_NS = 250_000_000  # The time of an operation may be read just 
 _NEVER = sys.maxsize
 
 # The groups of errors below hold SQLSTATEs, or classes of them. docs/run_format.md lists those of class LK.
-_TIMEOUTS = (*TIMEOUT_SQLSTATES, SQLSTATE_DROPPED, "LK004", "55P03", "53300", CANNOT_CONNECT)
+_TIMEOUTS = (*CLIENT_TIMEOUT_SQLSTATES, SQLSTATE_DROPPED, "LK004", "55P03", "53300", CANNOT_CONNECT)
 """Errors from waiting: timeouts, dropped requests, a cancelled wait for a replica, and connections that run out."""
 _UNAVAILABLE = ("08", "57P01", "57P02", "57P03", *_TIMEOUTS)
 _READ_ONLY = ("25006",)

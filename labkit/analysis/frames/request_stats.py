@@ -20,13 +20,12 @@ from labkit.analysis.frames.measured_blocks import (
     list_result_blocks,
     pooled_percentiles,
     read_measured_blocks,
-    select_hanging_requests,
 )
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.percentile_algorithms import BucketCounts, Float32Array, RankSelector
 from labkit.analysis.frames.row_helpers import filter_rows, group_by
 from labkit.results import throughput
-from labkit.results.schema import RECORDING, SQLSTATE_DROPPED, TIMEOUT_SQLSTATES
+from labkit.results.schema import RECORDING, SQLSTATE_DROPPED
 from labkit.results.store import Run
 
 _SCRIPT_COLUMNS = ("block", "script", "start_ns", "latency_ns", "outcome")
@@ -48,8 +47,8 @@ def headline(run: Run) -> pd.DataFrame:
     - requests_per_s (float): successful responses per second. In a closed workload, a request that the server worked on
       partly outside the measured part counts in proportion.
     - mean_ms, p50_ms, p90_ms, p95_ms, p99_ms, max_ms (float): latency of successful requests from the time they were
-      due, including the wait for a connection. A request that hung when the load ended counts with its waiting time so
-      far. NaN if there are no such requests.
+      due, including the wait for a connection. A request that timed out, or hung when the load stopped, counts with its
+      waiting time. NaN if there are no such requests.
     - errors (int): requests that were rejected or dropped, got no response, or had a wrong or unknown result.
     - service_p50_ms, service_p99_ms (float): latency without the wait for a connection. A closed workload with one
       connection per user would measure only this time.
@@ -161,7 +160,7 @@ def per_second(run: Run) -> pd.DataFrame:
     - workload, arm (str); round (int).
     - second (float): the middle of the bin on the arm's time axis.
     - requests_per_s (float): successful responses in the bin, counted as in `run.table()`. The other columns cover
-      the requests that were due in it, and their times are NaN if none succeeded or hung when the load ended.
+      the requests that were due in it, and their times are NaN if none succeeded or timed out.
     - errors_per_minute (float).
     - p50_ms, p90_ms, p99_ms (float): latency.
     - wait_p50_ms, wait_p99_ms (float): the wait for a connection.
@@ -349,20 +348,22 @@ def tabulate_request_per_second(run: Run, workload: str, arm: str, request: str)
 class _ScriptChunk:
     """The requests of one block and script in one batch of the `scripts` table.
 
-    `due` selects the requests that count in the results, and `timed` those of them that succeeded or hung.
+    `due` selects the requests that count in the results, and `timed` those of them that succeeded or timed out.
+    This table has no SQLSTATEs, so a request is looked up by its times in the block's `timeouts`.
     """
 
-    def __init__(self, block: MeasuredBlock, script: str, rows: pd.DataFrame) -> None:
+    def __init__(self, block: MeasuredBlock, script: str, rows: pd.DataFrame, timeouts: pd.MultiIndex) -> None:
         facts = block.facts
         self.block, self.key = block, (facts.workload, facts.arm, script)
         self.start_ns, self.latency_ns = rows["start_ns"].to_numpy(), rows["latency_ns"].to_numpy()
         self.ok = (rows["outcome"] == "ok").to_numpy()
         self.due = facts.counted_mask(self.start_ns, self.latency_ns, self.ok)
         self.weights = throughput.weigh_responses(facts, self.start_ns, self.latency_ns, block.service_limit_ns)
-        # This table has no SQLSTATEs, so take those of the block.
-        timed_out = ~self.ok & any(state in facts.sqlstates for state in TIMEOUT_SQLSTATES)
-        hanging = select_hanging_requests(timed_out, self.start_ns + self.latency_ns, facts.to_ns)
-        self.timed = self.due & (self.ok | hanging)
+        timed_out = np.zeros_like(self.ok)
+        if len(timeouts):
+            failures = pd.MultiIndex.from_arrays([self.start_ns[~self.ok], self.latency_ns[~self.ok]])
+            timed_out[~self.ok] = failures.isin(timeouts)
+        self.timed = self.due & (self.ok | timed_out)
         self.latency_ms: Float32Array = (self.latency_ns[self.timed] / 1e6).astype(np.float32)
 
     def find_time_bins(self, times_ns: throughput.Times) -> npt.NDArray[np.int64]:
@@ -382,7 +383,8 @@ def _read_script_chunks(run: Run) -> Iterator[_ScriptChunk]:
     if not (run.has_table("scripts") and list_result_blocks(run)):
         return
     blocks = {block.facts.block: block for block in read_measured_blocks(run)}
+    timeouts = {number: block.read_timeouts() for number, block in blocks.items()}
     for batch in run.iter_table_batches("scripts", _SCRIPT_COLUMNS):
         for (number, script), rows in batch.groupby(["block", "script"], observed=True):
             if number in blocks:
-                yield _ScriptChunk(blocks[number], str(script), rows)
+                yield _ScriptChunk(blocks[number], str(script), rows, timeouts[number])

@@ -11,7 +11,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.number_formatting import format_percent_one_decimal, format_quantity
-from labkit.analysis.frames import interleaved_time_slices, node_outages
+from labkit.analysis.frames import interleaved_time_slices, node_outages, suspensions
 from labkit.analysis.frames.host_cpu import build_unread_cpu_usage, pooled_cpu_usage, split_cpu_usage_by_consumer
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm, list_result_blocks
 from labkit.analysis.frames.operation_effects import count_explained_errors
@@ -192,8 +192,9 @@ def _has_growing_latency(block: MeasuredBlock) -> bool:
 def validity(run: Run) -> list[str]:
     """List the problems that invalidate the measurement, one sentence each; empty if it is valid.
 
-    The problems are: a node outage, missing or damaged files, a wrong response, an error rate above 1 %, and an arm on
-    which a workload got no successful response. Outages and errors that a recorded operation can cause do not count.
+    The problems are: a node outage, missing or damaged files, a wrong response, an error rate above 1 %, a load
+    generator that was suspended for over 1 % of the measured time, and an arm on which a workload got no successful
+    response. Outages and errors that a recorded operation can cause do not count.
     """
     problems, error_rate_problems = validity_problems(run), find_error_rate_problems(run)
     for row in iter_rows(headline(run)):
@@ -254,8 +255,9 @@ def omit_response_body(message: str) -> str:
 
 
 def validity_problems(run: Run) -> list[str]:
-    """List the problems that invalidate a run of any kind: an outage, missing or damaged files, a wrong response."""
+    """List the problems that invalidate a run of any kind: an outage, damaged files, a pause, a wrong response."""
     problems = [*node_outages.describe_unplanned_outages(run), *completeness.find_missing_or_damaged_data(run)]
+    problems += suspensions.describe_long_suspensions(run)
     failures = errors(run)
     for row in iter_rows(failures[failures["sqlstate"] == SQLSTATE_WRONG_RESPONSE]):
         first = f", the first one {row.message}" if row.message else ""

@@ -147,7 +147,6 @@ HOST_RECEIVED = _define_panel("host_received")
 HOST_SENT = _define_panel("host_sent")
 LAG_BYTES = _define_panel("lag")
 LAG_S = _define_panel("lag_time")
-draw_throughput, draw_errors = THROUGHPUT.draw, ERRORS.draw
 ORIGINAL = {
     panel.title: panel
     for panel in (

@@ -7,7 +7,7 @@ from typing import Any, Protocol, runtime_checkable
 import pandas as pd
 
 from labkit.analysis.charts import Chart
-from labkit.analysis.frames import disturbed_blocks, node_outages, search_hit_ratio, unaccounted
+from labkit.analysis.frames import disturbed_blocks, node_outages, search_hit_ratio, suspensions, unaccounted
 from labkit.analysis.frames.saturation_rules import describe_saturated_container
 from labkit.analysis.summaries import audit_summary, caveats, paired_changes, plain_text, run_conditions
 from labkit.analysis.summaries.missing_metrics import warn_about_missing_metrics
@@ -58,12 +58,13 @@ class SummaryModule(Protocol):
 
 def collect_validity_problems(run: Run, findings: FindingsModule) -> list[str]:
     """Return the distinct reasons why a run is not valid: outages first, then missing or damaged data."""
-    outages = node_outages.describe_unplanned_outages(run)
-    return list(
-        dict.fromkeys(
-            [*outages, *completeness.find_missing_or_damaged_data(run), *findings.find_validity_problems(run)]
-        )
-    )
+    problems = [
+        *node_outages.describe_unplanned_outages(run),
+        *completeness.find_missing_or_damaged_data(run),
+        *suspensions.describe_long_suspensions(run),
+        *findings.find_validity_problems(run),
+    ]
+    return list(dict.fromkeys(problems))
 
 
 def had_cpu_interference(run: Run) -> bool | None:
@@ -86,7 +87,7 @@ def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answ
         "short": paired_changes.truncate_short_summary(answer.short),
         "problems": collect_validity_problems(run, findings),
         "doubts": [
-            *caveats.warn_about_suspension(run),
+            *suspensions.warn_about_short_suspensions(run),
             *warn_about_stale_replicas(run),
             *caveats.warn_about_disabled_fsync(run),
             *warn_about_stall(run),

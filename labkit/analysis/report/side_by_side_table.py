@@ -266,7 +266,10 @@ def _describe_pooling(groups: Sequence[LoadGroup]) -> list[str]:
         method = ", and the errors are their total"
     notes = [f"Each figure covers {counts} runs{method}."]
     if any(each.request_figures["requests_per_s"] == 0 for load in pooled for each in load.repetitions):
-        notes.append("A run without a successful request adds no latency, and leaves its change without an interval.")
+        notes.append(
+            "A run without a successful request adds only its timeouts to the latencies, and leaves its change "
+            "without an interval."
+        )
     return notes
 
 

@@ -31,7 +31,6 @@ from labkit.analysis.formatting import (
 from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_DEVIATION_PERCENT
-from labkit.analysis.report.side_by_side_table import side_by_side as side_by_side
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, interventions, tabulate_larger_pool_effects
 from labkit.analysis.statistics.bottleneck import UNKNOWN as UNKNOWN_LIMIT

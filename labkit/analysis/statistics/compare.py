@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import functools
 import itertools
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, ParamSpec, TypeVar
 
@@ -201,7 +200,7 @@ def comparisons(run: Run) -> list[ArmComparison]:
 def arms(run: Run | str, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     """Compare each arm with its baseline in paired rounds: one row per workload, arm and metric.
 
-    `run` is a run or its name. `metrics` selects among the default ones; an unknown name causes a warning.
+    `run` is a run or its name. `metrics` selects among the default ones; an unknown name raises BadInput.
 
     - workload, arm, against, metric (str): `against` is the baseline arm.
     - baseline, other (float): the metric for `against` and for `arm`, each over all requests of the paired rounds.
@@ -219,7 +218,7 @@ def arms(run: Run | str, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     """
     run, metrics = run_selection.open_run(run), [metrics] if isinstance(metrics, str) else metrics
     if unknown := [metric for metric in metrics if metric not in METRICS]:
-        warnings.warn(f"metrics: left out {unknown}; the known ones are {', '.join(METRICS)}", stacklevel=2)
+        raise BadInput(f"metrics: {unknown} cannot be compared; choose among {', '.join(METRICS)}")
     workloads = [workload for workload, _, _ in group_blocks_by_workload_and_arm(run)]
     workloads += [result.workload for result in run.record.interleaved]
     rows = [
@@ -483,7 +482,7 @@ def tabulate_latency_ecdfs(a: RunGroup, b: RunGroup) -> pd.DataFrame:
         )
         for name, group in (("A", a), ("B", b))
         for key, blocks in _group_blocks_by_arm(group).items()
-        if any(block.successful_requests for run in blocks for block in run)
+        if any(block.timed_requests for run in blocks for block in run)
     ]
     return pd.concat(curves, ignore_index=True)
 

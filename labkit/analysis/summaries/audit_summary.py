@@ -2,24 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from labkit._internal.number_formatting import format_quantity
 from labkit.results import stored_audits
 from labkit.results.schema.answer import Answer, FollowUp
 from labkit.results.store import Run
+from labkit.results.stored_audits import StoredAudit
+
+
+def select_decisive_audits(audits: Sequence[StoredAudit]) -> list[StoredAudit]:
+    """Return the leading audit, and for each request the conclusive audit with the greatest loss, if that is greater.
+
+    The list is empty if no audit leads.
+    """
+    if (leading := stored_audits.find_leading_audit(audits)) is None:
+        return []
+    worst = {leading.request: leading}
+    for audit in audits:
+        if audit.is_conclusive and audit.lost > (worst[audit.request].lost if audit.request in worst else 0):
+            worst[audit.request] = audit
+    return [leading, *(audit for audit in worst.values() if audit is not leading)]
 
 
 def add_audit_result(run: Run, answer: Answer) -> Answer:
     """Return the summary with the leading audit first, followed by any audit that found a greater loss."""
     if not (audits := stored_audits.read_audits(run.path)):
         return answer
-    if leading := stored_audits.find_leading_audit(audits):
-        worst = {leading.request: leading}
-        for audit in audits:
-            if audit.is_conclusive and audit.lost > (worst[audit.request].lost if audit.request in worst else 0):
-                worst[audit.request] = audit
-        shown = [leading, *(audit for audit in worst.values() if audit is not leading)]
+    if shown := select_decisive_audits(audits):
         says = " Another audit: ".join(audit.describe() for audit in shown)
-        short = f"{format_quantity(sum(audit.lost for audit in worst.values()), 'row')} lost"
+        lost_by_request = {audit.request: audit.lost for audit in shown}  # a greater loss follows the leading audit
+        short = f"{format_quantity(sum(lost_by_request.values()), 'row')} lost"
         adds = answer.heading
     else:
         shown = [max(audits, key=lambda audit: (audit.valid, not audit.corrected, audit.lost))]

@@ -31,7 +31,6 @@ from labkit.analysis.summaries import paired_changes
 from labkit.analysis.summaries.line_wrapping import truncate
 from labkit.results.checkers import server_settings
 from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
-from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import NO_FSYNC_TAG, PAUSED_REPLAY_TAG, Answer, Caveat
 from labkit.results.store import Run
 
@@ -147,8 +146,8 @@ def collect_load_warnings(run: Run) -> list[Caveat]:
 
 def _warn_about_littles_law(run: Run) -> list[Caveat]:
     """Name the loads that violate Little's law, which usually means that they did not reach a steady state."""
-    if any(block.hanging for block in read_measured_blocks(run)):
-        return []  # The law needs a steady state, and longer rounds would not end the hang.
+    if any(block.timeouts for block in read_measured_blocks(run)):
+        return []  # The law needs a steady state, and longer rounds would not end the timeouts.
     checks = list(iter_rows(frames.littles_law(run)))
     short = [row for row in checks if not row.ok and finite_or_none(row.deviation_percent) is not None]
     if not short:
@@ -239,17 +238,6 @@ def warn_about_busy_generator(run: Run) -> list[Caveat]:
     with_make = f" (`make report PROCESSES={more}`)" if run.experiment == "read-scaling" else ""
     phrase = f"A load generator was always busy and may be the bottleneck: raise `processes` to {more}{with_make}"
     return [Caveat(phrase=phrase, tag="busy generator")]
-
-
-def warn_about_suspension(run: Run) -> list[Caveat]:
-    """Warn if the load generator was suspended during a load, so that the pause can pass for the servers' latency."""
-    suspended_ns = sum(
-        block.suspended_ns for block in run.blocks if isinstance(block, LoadBlock) and not block.replaced
-    )
-    if not suspended_ns:
-        return []
-    cause = f"labkit was suspended for {format_duration(suspended_ns / 1e6)} during the load, as by Ctrl-Z or sleep"
-    return [Caveat(phrase=f"{cause}: latency and throughput may include the pause, so measure again", tag="suspended")]
 
 
 def warn_about_disabled_fsync(*runs: Run) -> list[Caveat]:

@@ -25,6 +25,7 @@ A high percentile is dominated by the slowest rounds, which a small sample usual
 scale, and was chosen by simulation.
 """
 _TAIL_PROBABILITY = (1 - CONFIDENCE) / 2
+_MIN_SPEED = 0.01  # CPU time is counted in ticks, so the share of other programs can be rounded up to all cores
 
 Values = Sequence[float]
 
@@ -133,6 +134,17 @@ def convert_ratio_to_change(limits: intervals.Interval, has_enough_values: bool,
     if math.isnan(low):
         return Estimate(change, -1.0, math.inf, f"the {unit} are identical, or one has no value")
     return Estimate(change, low, high)
+
+
+def widen_change(change: Estimate, before_share: float, after_share: float, *, is_rate: bool) -> Estimate:
+    """Widen a relative change by the shares of the cores that other programs took from baseline and candidate.
+
+    Without a share s of the cores, a rate may have fallen to (1 − s) times its value, and a time may have risen by the
+    inverse. Other programs never improve a result, so each share moves only one confidence limit.
+    """
+    before_speed, after_speed = (max(1 - share, _MIN_SPEED) for share in (before_share, after_share))
+    down, up = (before_speed, after_speed) if is_rate else (after_speed, before_speed)
+    return change._replace(low=(1 + change.low) * down - 1, high=(1 + change.high) / up - 1)
 
 
 def estimate_paired_change(before: Values, after: Values, pooled: Values = (), widened_by: float = 1.0) -> Estimate:

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from labkit._internal.number_formatting import format_percent, format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import arm_label
-from labkit.analysis.frames.host_cpu import name_other_programs_in
+from labkit.analysis.frames.host_cpu import compute_disturbed_cpu_share, name_other_programs_in
 from labkit.analysis.frames.utilisation_and_validity import find_error_rate_problems
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.analysis.statistics.run_pairing import RowKey, RowPair, RunRow, pair_rows
-from labkit.analysis.thresholds import estimates, measurements, targets
+from labkit.analysis.thresholds import estimates, measurements, targets, timeouts
 from labkit.analysis.thresholds.estimates import Estimate
 from labkit.analysis.thresholds.measurements import Blocks
 from labkit.analysis.thresholds.parser import Threshold
@@ -47,7 +48,7 @@ def decide_verdict(threshold: Threshold, estimate: Estimate) -> ThresholdVerdict
 
 
 def evaluate_thresholds(
-    thresholds: Sequence[Threshold], runs: RunGroup, against: RunGroup = (), *, strict: bool = False
+    thresholds: Sequence[Threshold], runs: RunGroup, against: RunGroup = (), *, strict: bool = True
 ) -> ThresholdReport:
     """Evaluate thresholds on `runs`.
 
@@ -64,14 +65,14 @@ def evaluate_thresholds(
     invalid, allowed = _classify_problems(thresholds, all_runs)
     measure = _measure_trials if targets.has_failover_trials(runs[0].experiment) else _measure_loads
     rows = [
-        _build_result(threshold, measurement, runs, against, is_valid=not invalid)
+        _build_result(threshold, measurement, is_valid=not invalid)
         for threshold in thresholds
         for measurement in measure(threshold, runs, against)
     ]
     notes = []
     if allowed:
         notes.append(f"Your threshold on errors replaces labkit's limit of {100 * MAX_ERROR_SHARE:g} %.")
-        notes.append("Latencies are those of the requests that succeeded.")
+        notes.append("Latencies are those of the requests that succeeded or timed out.")
     notes += _describe_rare_event_risk(rows, runs)
     if not targets.has_failover_trials(runs[0].experiment):
         notes += _collect_warnings(thresholds, runs, against)
@@ -155,29 +156,53 @@ def _measure_loads(threshold: Threshold, runs: RunGroup, against: RunGroup) -> I
             yield title, _widen_if_data_missing(threshold, estimate, blocks), ""
         elif baseline:
             estimate = measurements.estimate_run_change(threshold, baseline, blocks)
-            yield title, _widen_if_data_missing(threshold, estimate, [*baseline, *blocks]), ""
+            estimate = _widen_if_data_missing(threshold, estimate, blocks, baseline)
+            yield title, *_widen_if_disturbed(threshold, estimate, pairs[target])
         elif against or (target not in baseline_of and compare.is_unpaired(blocks[0])):
             yield title, Estimate(math.nan, -1.0, math.inf, "the baseline has no such measurement"), ""
         elif target in baseline_of:
             _, baseline = pairs[baseline_of[target]].data
             estimate = measurements.estimate_arm_change(threshold, baseline[0], blocks[0], runs[0])
-            estimate = _widen_if_data_missing(threshold, estimate, [*baseline, *blocks])
+            estimate = _widen_if_data_missing(threshold, estimate, blocks, baseline)
             yield title, estimate, f"against {arm_label(baseline_of[target].names[1])}"
 
 
-def _widen_if_data_missing(threshold: Threshold, estimate: Estimate, blocks_by_run: Sequence[Blocks]) -> Estimate:
-    """Make the interval unbounded if an imported log lacks data for the metric.
+def _widen_if_data_missing(
+    threshold: Threshold, estimate: Estimate, blocks_by_run: Sequence[Blocks], baseline: Sequence[Blocks] = ()
+) -> Estimate:
+    """Make the interval unbounded if an imported log lacks data for the metric, or if requests timed out.
 
     For a threshold on errors, the lower confidence limit is kept, because the errors that were logged did occur.
     """
     metric = threshold.metric if threshold.metric in ("errors", "requests/s") else "latency"
-    reasons = (block.facts.explain_inconclusive_threshold(metric) for run in blocks_by_run for block in run)
+    reasons = (
+        block.facts.explain_inconclusive_threshold(metric) for run in (*baseline, *blocks_by_run) for block in run
+    )
     why = next(filter(None, reasons), "")
     if not why:
-        return estimate
+        units, baseline_units = _choose_observation_units(blocks_by_run), _choose_observation_units(baseline)
+        return timeouts.widen_for_timeouts(threshold, estimate, units, baseline_units)
     if metric == "errors":
         return estimate._replace(high=math.inf if threshold.is_count_or_maximum else 1.0, why=why)
     return estimate._replace(low=-1.0 if threshold.of == "change" else 0.0, high=math.inf, why=why)
+
+
+def _widen_if_disturbed(threshold: Threshold, change: Estimate, pair: _Pair) -> tuple[Estimate, str]:
+    """Widen a change between runs by the share of the cores that other programs took. Return it with a remark.
+
+    The arms of one run need no widening: they are interleaved, so their interval includes the interference.
+    """
+    before, after = (statistics.fmean(map(_compute_disturbed_share, rows)) for rows in (pair.before, pair.after))
+    if not (before or after):
+        return change, ""
+    others = name_other_programs_in(*(row.run for row in pair.rows))
+    remark = f"widened, because {others} used up to {format_percent(max(before, after), math.ceil)} of the CPU"
+    return estimates.widen_change(change, before, after, is_rate=threshold.metric == "requests/s"), remark
+
+
+def _compute_disturbed_share(row: RunRow[Sequence[Any]]) -> float:
+    blocks = [item if isinstance(item, FailoverBlockBase) else item.facts for item in row.data]
+    return compute_disturbed_cpu_share(row.run, blocks)
 
 
 def _choose_observation_units(blocks_by_run: Sequence[Blocks]) -> Sequence[Blocks]:
@@ -201,26 +226,18 @@ def _measure_trials(threshold: Threshold, runs: RunGroup, against: RunGroup) -> 
             yield title, estimate, ("the worst of " if is_worst else "") + format_quantity(len(trials), "trial")
         elif baseline_trials:
             before, after = map(measurements.outage_durations_ms, (baseline_trials, trials))
-            yield title, estimates.estimate_unpaired_change(before, after, "trials"), ""
+            estimate = estimates.estimate_unpaired_change(before, after, "trials")
+            yield title, *_widen_if_disturbed(threshold, estimate, pairs[target])
         else:
             yield title, Estimate(math.nan, -1.0, math.inf, "the baseline has no such trials"), ""
 
 
-def _build_result(
-    threshold: Threshold, measurement: Measurement, runs: RunGroup, against: RunGroup, *, is_valid: bool
-) -> ThresholdResult:
+def _build_result(threshold: Threshold, measurement: Measurement, *, is_valid: bool) -> ThresholdResult:
     title, estimate, remark = measurement
     verdict = decide_verdict(threshold, estimate)
     why = estimate.why if verdict == "cannot tell" else ""
     if verdict == "held" and not is_valid and threshold.metric not in ("lost", "losing"):
         verdict, why = "cannot tell", "the run is not valid"
-    elif verdict != "cannot tell" and threshold.of == "change" and against:
-        # CPU use by other programs can only slow a run down. So a bad result is unreliable if they took CPU during the
-        # candidate runs, and a good result if they did so during the baseline runs.
-        is_worse = (estimate.value < threshold.limit) == (threshold.metric == "requests/s")
-        if any(map(frames.disturbed_blocks, runs if is_worse else against)):
-            others = name_other_programs_in(*runs, *against)
-            verdict, why = "cannot tell", f"{others} slowed baseline or candidate, and may explain the result"
     return ThresholdResult(threshold, title, verdict, estimate.value, estimate.low, estimate.high, why or remark)
 
 
@@ -272,7 +289,8 @@ def _collect_warnings(thresholds: Sequence[Threshold], runs: RunGroup, against: 
     if has_few_runs and any(item.of == "change" for item in thresholds):
         assumed = f"at least {100 * estimates.MIN_RUN_NOISE:g} %"
         notes.append(f"With fewer than {MIN_ROUNDS} runs each, the noise between runs is assumed to be {assumed}.")
-    if any(map(frames.disturbed_blocks, runs)) and any(item.metric != "errors" for item in thresholds):
+    limits_a_time_or_rate = any(item.of == "value" and item.metric != "errors" for item in thresholds)
+    if limits_a_time_or_rate and any(map(frames.disturbed_blocks, runs)):
         others = name_other_programs_in(*runs, capitalize=True)
         notes.append(f"{others} used CPU during the run: times and rates may be better without them.")
     return notes

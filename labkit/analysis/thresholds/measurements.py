@@ -128,7 +128,8 @@ def _estimate_latency(threshold: Threshold, units: Sequence[Blocks]) -> Estimate
         why = "the metric was not recorded" if has_successes else "no request succeeded"
         return Estimate(value, 0.0, math.inf, why)
     if threshold.is_count_or_maximum:
-        return estimates.exact_estimate(value)
+        highest_ms = max(value, *(block.possible_timeout_ms for block in all_blocks))
+        return Estimate(value, value, highest_ms, "a failed request may have timed out" if highest_ms > value else "")
     unit_values = [compute_pooled_metric(threshold, unit) for unit in units]
     if threshold.metric == "mean":
         return estimates.estimate_mean(value, unit_values)

@@ -88,7 +88,7 @@ class ThresholdReport:
 
     @property
     def passed(self) -> bool:
-        """Whether the runs are valid and no threshold is broken. With `strict`, every threshold must have held."""
+        """Whether the runs are valid and every threshold held. Without `strict`, only `broken` fails."""
         return not self.problems and not any(map(self._is_failure, self.rows))
 
     def __bool__(self) -> bool:
@@ -146,7 +146,7 @@ class ThresholdReport:
     def junit(self, path: str | Path) -> Path:
         """Write a JUnit XML file with one test case per verdict, and one for the run's validity. Return its path.
 
-        The verdict `cannot tell` becomes a skipped test case, or a failed one if `strict` is true.
+        The verdict `cannot tell` becomes a failed test case, or a skipped one if `strict` is false.
         """
         invalid = "; ".join(self.problems)
         cases = [("the measurement is valid", "failure" if invalid else "", invalid)]

@@ -24,7 +24,7 @@ from labkit.experiments.imported.parsed_log import (
     ParsedLog,
     RequestRecording,
 )
-from labkit.results.schema import SQLSTATE_UNEXPLAINED
+from labkit.results.schema import DEADLINE_EXCEEDED, SQLSTATE_UNEXPLAINED
 
 Int64Array = npt.NDArray[np.int64]
 _CERTAIN_TEST_GAP_NS = 600 * SECOND_NS
@@ -32,6 +32,9 @@ _LIKELY_TEST_GAP_NS = 30 * SECOND_NS
 _MIN_PAUSE_NS = 2 * SECOND_NS
 _MIN_PAUSE_SHARE = 0.1
 _MAX_TESTS = 500
+# k6: "request timeout", "context deadline exceeded". JMeter: "java.net.SocketTimeoutException", "Read timed out".
+_TIMEOUT_ERROR = re.compile(r"timeout|timed out|deadline exceeded", re.IGNORECASE)
+_FAILED_DURATION_ASSERTION = "The operation lasted too long"  # JMeter's message
 
 
 def build_parsed_log(
@@ -90,9 +93,12 @@ def _build_error_columns(columns: pd.DataFrame, succeeded: npt.NDArray[np.bool_]
 
 def _classify_error(status: str, message: str, assertion: str = "") -> tuple[str, str]:
     if not re.fullmatch(r"[1-5]\d\d", status):
-        return SQLSTATE_UNEXPLAINED, mask_secrets(log_parsing.strip_url_secrets(message or assertion))
+        reason = mask_secrets(log_parsing.strip_url_secrets(message or assertion))
+        return DEADLINE_EXCEEDED if _TIMEOUT_ERROR.search(f"{status} {reason}") else SQLSTATE_UNEXPLAINED, reason
     if int(status) < 400:  # The HTTP status is a success, so the request failed for another reason.
         reason = mask_secrets(log_parsing.strip_url_secrets(assertion))
+        if reason.startswith(_FAILED_DURATION_ASSERTION):
+            return DEADLINE_EXCEEDED, reason
         return f"LK{status}", reason or f"marked as failed in spite of status {status}"
     return f"LK{status}", f"status {status}"
 

@@ -184,9 +184,7 @@ def _build_single_variant_rows(run: Run) -> Iterator[KeyFigure]:
     for limit, (measure, _) in zip(limits, _MEASURES.values(), strict=True):
         for workload, _, workload_blocks in group_blocks_by_workload_and_arm(run):
             estimate = measurements.estimate_load_metric(limit, [[block] for block in workload_blocks])
-            slowest_ms = max(
-                (block.slowest_ms for block in workload_blocks if block.successful_requests), default=math.inf
-            )
+            slowest_ms = max((block.slowest_ms for block in workload_blocks if block.timed_requests), default=math.inf)
             is_useful = (
                 not estimate.why and not estimate.is_too_wide and (measure == _RATE or estimate.high <= slowest_ms)
             )

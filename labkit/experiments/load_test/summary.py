@@ -63,9 +63,9 @@ def _summarize_single_target(run: Run) -> Answer:
         errors_text += (
             f" {load.dropped:,} of the failed requests were dropped unsent, because `max_in_flight` was reached."
         )
-    if hanging := sum(block.hanging for block in blocks):
-        longest = format_duration(max(block.longest_hang_ms for block in blocks))
-        errors_text += f" {hanging:,} hung when the load ended; their wait of up to {longest} counts as latency."
+    if timeouts := sum(block.timeouts for block in blocks):
+        longest = format_duration(max(block.longest_timeout_ms for block in blocks))
+        errors_text += f" {timeouts:,} timed out or hung; their wait of up to {longest} counts as latency."
     if is_api_load(run):
         errors_text = " ".join([errors_text, *_describe_http_failures(run)])
     operations_text = _describe_operations(run, load.arm)

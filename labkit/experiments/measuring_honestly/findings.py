@@ -41,8 +41,8 @@ COLD_PERIOD_S = 1.0
 def tabulate_cold_start_latency(run: Run) -> pd.DataFrame:
     """Tabulate the latency in the first second after a server restart (cold caches), and in the rest of that block."""
     parts = list(_find_block_of_arm(run, COLD_START_ARM).iter_request_chunks())
-    latency = np.concatenate([rows.get_successful_latencies_ms("latency") for rows in parts])
-    due_s = np.concatenate([rows.scheduled_start_s[rows.ok] for rows in parts])
+    latency = np.concatenate([rows.get_latencies_ms("latency") for rows in parts])
+    due_s = np.concatenate([rows.scheduled_start_s[rows.timed] for rows in parts])
     rows = {}
     periods = {
         f"first {COLD_PERIOD_S:g} s": latency[due_s < COLD_PERIOD_S],
@@ -85,7 +85,7 @@ def latency_by_time_bin(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFra
     """
     records = []
     for span, rows in _find_block_of_arm(run, arm).iter_time_bins(width_s, asked=True):
-        latency, service = rows.get_successful_latencies_ms("latency"), rows.get_successful_latencies_ms("service")
+        latency, service = rows.get_latencies_ms("latency"), rows.get_latencies_ms("service")
         if len(latency):
             figures = (float(np.median(latency)), float(latency.max()), float(service.max()))
             records.append((span, len(latency), *figures))
@@ -97,9 +97,9 @@ def latency_by_time_bin(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFra
 
 
 def count_responses_slower_than(run: Run, arm: str, than_ms: float) -> int:
-    """Count the correct responses in an arm's block whose latency exceeded `than_ms`."""
+    """Count the requests in an arm's block whose latency exceeded `than_ms`."""
     chunks = _find_block_of_arm(run, arm).iter_request_chunks()
-    return sum(int((rows.get_successful_latencies_ms("latency") > than_ms).sum()) for rows in chunks)
+    return sum(int((rows.get_latencies_ms("latency") > than_ms).sum()) for rows in chunks)
 
 
 def compare_averaged_with_true_p99(run: Run, arm: str) -> pd.DataFrame:
@@ -112,9 +112,9 @@ def compare_averaged_with_true_p99(run: Run, arm: str) -> pd.DataFrame:
     (pooled_ms,) = pooled_percentiles([block], {"latency": [99]})["latency"]
     for width_s in (0.1, 0.25, 0.5, 1.0):
         spans = (
-            span.get_successful_latencies_ms("latency")
+            span.get_latencies_ms("latency")
             for _, span in block.iter_time_bins(width_s, asked=True)
-            if span.ok.any()
+            if span.timed.any()
         )
         averaged_ms = float(np.mean([percentile(latency, 99) for latency in spans]))
         rows.append({"span_s": width_s, "averaged_ms": averaged_ms, "pooled_ms": pooled_ms})

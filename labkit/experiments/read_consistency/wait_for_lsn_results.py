@@ -39,16 +39,6 @@ def estimate_metric_with_ci(blocks: pd.DataFrame, policy: str, measure: str) -> 
     return middle, low, high
 
 
-def compute_policy_ratio_with_ci(
-    blocks: pd.DataFrame, policy: str, against: str, measure: str
-) -> tuple[float, float, float]:
-    """Return the ratio of two policies' figures from `estimate_metric_with_ci`, and its 95 % CI from paired rounds."""
-    by_round = blocks.pivot_table(index="round", columns="policy", values=measure)
-    pooled = [estimate_metric_with_ci(blocks, name, measure)[0] for name in (against, policy)]
-    middle, low, high = map(float, intervals.pooled_ratio(by_round[against], by_round[policy], pooled))
-    return middle, low, high
-
-
 def build_read_after_write_chart() -> Chart:
     """Chart each policy's time to write a row and read it back, and its reads per second.
 

@@ -148,7 +148,7 @@ def _describe_failure_count(run: Run) -> str:
     reads = summary[~summary["trouble"].map(is_write_trial)]
     kinds, min_trials, max_trials = reads["trouble"].nunique(), reads["trials"].min(), reads["trials"].max()
     if kinds > 1:
-        return f"In total over {kinds} failures"
+        return f"Summed over {kinds} failures"
     if max_trials == 1:
         return "In one failure"
     return f"On average over {min_trials}{' or more' if max_trials > min_trials else ''} failures"

@@ -51,12 +51,6 @@ def filter_service_arms(frame: pd.DataFrame) -> pd.DataFrame:
     return frame[frame["arm"].isin(compare.ARMS)].reset_index(drop=True)
 
 
-def resource_usage_with_pool_wait(run: Run) -> pd.DataFrame:
-    """Return the resource usage of the two main HTTP arms, plus the wait for a pooled connection as `acquire_ms`."""
-    usage = filter_service_arms(frames.resources(run))
-    return pd.concat([usage, http_service.pool_wait_over_time(usage)], ignore_index=True)
-
-
 def compare_replicas_with_primary(run: Run) -> pd.DataFrame:
     """Return how the metrics change when the HTTP service reads from the replicas instead of the primary."""
     return filter_rows(compare.arms(run), arm=REPLICAS, against=PRIMARY)

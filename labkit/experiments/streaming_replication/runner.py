@@ -131,6 +131,8 @@ def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
 
 def _write_until_stopped(primary: Node, stop: threading.Event) -> None:
     with primary.connect() as connection:
+        # Do not wait for the disk, so that the primary can get ahead of its replicas.
+        connection.execute("SET synchronous_commit = off")
         first = 1
         while not stop.is_set():
             connection.execute(

@@ -7,7 +7,7 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor
 
-from labkit._internal import interrupts, names
+from labkit._internal import interrupts
 from labkit._internal.progress import Progress, log, print_notice, show_step_in_notebook
 from labkit.clusters import config_snapshot, slow_logins
 from labkit.clusters.cluster import Cluster
@@ -29,7 +29,6 @@ from labkit.loadgen.workloads import create_workload
 from labkit.loadgen.workloads.base import Workload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.metrics.sampler import Sampler
-from labkit.results.checkers import server_settings
 from labkit.results.checkers.arm_comparisons import list_comparisons, name_differing_backends
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
@@ -232,10 +231,6 @@ def start_measurement(
         comparisons=name_differing_backends(list_comparisons(run.experiment, run.blocks), run.record.arm_backends)
     )
     run.set_status("measured")
-    # A program that only plots its load tests shows no summary, and so would never show this warning.
-    if run.experiment == names.LOAD_TEST and server_settings.measures_commits_without_fsync(run):
-        remedy = 'For durable commits, create the cluster with settings={"fsync": "on"}'
-        log.warning("%s: %s. %s.", run.id, server_settings.NO_FSYNC_WARNING, remedy)
 
 
 def _record_replay_pauses(run: Run, cluster: Cluster, serving: Mapping[Arm, ServingNodes]) -> None:

@@ -19,10 +19,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from labkit._internal import error_text, interrupts, paths, running_demos
+from labkit._internal.log_values import omit_values_from_log
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import (
     connection_reuse,
     host_info,
@@ -62,6 +64,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 C = TypeVar("C", bound=Cluster)
 _MAX_BYTES_PER_LINE = 400
+_RESTORE_DEADLINE_S = 5.0
 _RECORDED_SETTINGS = (
     *DECISIVE_SETTINGS,
     "max_connections",
@@ -216,7 +219,11 @@ def _show_startup_progress(p: ServerParameters, servers: int | None = None) -> c
 def run_on_existing_cluster(p: ServerParameters, cluster: Cluster) -> Iterator[Run]:
     """Yield a new run on a cluster that is already running and stays up. On exit, mark the run complete or failed."""
     check_resource_limits(p)
-    with interrupts.raise_on_sigterm(), _manage_run_lifecycle(p) as run:
+    with (
+        interrupts.raise_on_sigterm(),
+        reservation.protect_kept_cluster(cluster.provider, cluster.name),
+        _manage_run_lifecycle(p) as run,
+    ):
         _record_cluster(run, p, cluster)
         yield run
 
@@ -340,7 +347,7 @@ def save_logs(
     mask: Callable[[str], str] = str,
     since: LogPosition | None = None,
 ) -> None:
-    """Save the logs of the servers, HA agents and DCS in the run.
+    """Save the logs of the servers, HA agents and DCS in the run, without the values of rows and statements.
 
     `of` is a prefix for their file names. `mask` removes further secrets. Pass `since` if the cluster is older than
     the run: earlier lines may hold the secrets of another load, which this run cannot recognize.
@@ -355,7 +362,7 @@ def save_logs(
             if exit_cause := nodes[name].control.log_tail(0):  # such as the OOM killer
                 text = f"{text}\n{exit_cause}"
         # Skip the rest of an entry whose start is missing: it may hold a password that is not recognizable.
-        text = redact_passwords(re.sub(r"\A(?:\t.*\n?)+", "", text))
+        text = redact_passwords(omit_values_from_log(re.sub(r"\A(?:\t.*\n?)+", "", text)))
         run.save_log(f"{of}{name}", mask(node_log.mask_node_secrets(nodes.get(name), [text])[0]))
 
 
@@ -394,9 +401,27 @@ def _check_direct_standbys(cluster: Cluster) -> None:
 
 @contextlib.contextmanager
 def preserve_sync_replication(cluster: Cluster) -> Iterator[None]:
-    """Restore the synchronous replication settings on exit, unless an error was raised or a node is down."""
+    """Restore synchronous_standby_names and synchronous_commit on exit, also after an error or an interrupt."""
     with cluster.primary().own_session() as connection:
         original = sync_replication.read_sync_setting(connection)
-    yield
+    try:
+        yield
+    except BaseException:
+        _try_to_restore_sync_setting(cluster, original)
+        raise
     if all(node.control.running() for node in cluster.nodes):
         cluster.synchronous(original.mode, original.k, original.level)
+    else:
+        _try_to_restore_sync_setting(cluster, original)
+
+
+def _try_to_restore_sync_setting(cluster: Cluster, original: SyncReplicationSetting) -> None:
+    """Restore the setting in a cluster that may be unhealthy. If that fails, print the call that restores it."""
+    try:
+        cluster.synchronous(original.mode, original.k, original.level, _RESTORE_DEADLINE_S)
+    except LabkitError:
+        print_notice(
+            f"Cluster {cluster.name} may still have this run's synchronous replication setting. Once its servers "
+            f"run, `cluster.synchronous({str(original)!r}, level={original.level!r})` restores the previous one.",
+            stderr=True,
+        )

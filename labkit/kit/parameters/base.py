@@ -7,12 +7,10 @@ the types for values that are more than a number or a word.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import itertools
 import re
 from collections.abc import Iterator, Mapping, Set
-from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, ClassVar, Literal, Self, get_args, get_origin
 
@@ -29,7 +27,7 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticKnownError
 
-from labkit._internal import input_files
+from labkit._internal import input_files, progress
 from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.secret_masking import mask_secrets
 from labkit.errors import BadInput, RunError
@@ -48,8 +46,6 @@ DefaultAdjustment = tuple[str, object, str]
 
 The user is notified of the change, unless the reason is empty.
 """
-
-_NOTEBOOK_PARAMETERS: ContextVar[Parameters | None] = ContextVar("checked", default=None)
 
 
 def param(default: Any, doc: str, *, low: float | None = None, high: float | None = None) -> Any:
@@ -81,7 +77,9 @@ class Parameters(BaseModel, metaclass=ModelType):
 
     # `fail_if` is excluded from `as_dict` and run.json, because it does not affect the measurement.
     fail_if: FailIf = Field(
-        default="never", description="which runs fail the notebook; disturbed includes invalid", exclude=True
+        default="never",
+        description="which runs fail the job (under papermill, the default is invalid); disturbed includes invalid",
+        exclude=True,
     )
 
     @classmethod
@@ -106,30 +104,6 @@ class Parameters(BaseModel, metaclass=ModelType):
             values |= read_yaml(path)
         return cls.build(values | dict(overrides or {}))
 
-    @classmethod
-    def from_notebook(cls, namespace: Mapping[str, Any]) -> Self:
-        """Return the parameters as set by a notebook's cells. Pass `globals()`.
-
-        A misspelt name is an error, both in the parameter cell and in the cell that papermill injects. If the notebook
-        reads a recorded run, the other parameters are ignored: setting one through papermill is then an error, and
-        editing one in the parameter cell gives a warning.
-        """
-        if (checked := cls.get_notebook_override()) is not None:
-            return checked
-        cells = notebook_parameters.read_parameters(namespace, [row["name"] for row in cls.table()])
-        values = cells.values
-        sensitive_parameters.reject_caller_only_parameters(values, "a notebook's parameters")
-        if values.get("fail_if") not in (None, "never") and "fail_if" in cells.injected - cells.in_cell:
-            raise BadInput("fail_if: this notebook predates the parameter and would never fail; use a current notebook")
-        parameters = cls.model_validate(values, context=cells.injected)
-        parameters.warn_about_ignored_edits(values.keys(), cells.injected)
-        return parameters
-
-    @classmethod
-    def get_notebook_override(cls) -> Self | None:
-        """Return the parameters set by an enclosing `override_notebook_parameters`, if they are of this class."""
-        return checked if isinstance(checked := _NOTEBOOK_PARAMETERS.get(), cls) else None
-
     def warn_about_ignored_edits(self, names: Set[str], injected: Set[str]) -> None:
         """If the notebook reads a recorded run, warn that the values edited in its parameter cell have no effect.
 
@@ -141,17 +115,12 @@ class Parameters(BaseModel, metaclass=ModelType):
             for problem in _find_ignored_value_problems(self, {name for name, _ in edited} & names):
                 notebook_parameters.print_warning(problem)
 
-    @contextlib.contextmanager
-    def override_notebook_parameters(self) -> Iterator[None]:
-        """Within the with-block, make `from_notebook` return these parameters instead of reading a notebook's cells.
-
-        This affects only the current thread. `fail_if` is reset to "never", so the caller must apply it.
-        """
-        token = _NOTEBOOK_PARAMETERS.set(self.model_copy(update={"fail_if": "never"}))
-        try:
-            yield
-        finally:
-            _NOTEBOOK_PARAMETERS.reset(token)
+    def choose_fail_if(self) -> FailIf:
+        """Return `fail_if` for a notebook. Unless it was given, a batch job, as of papermill, gets "invalid"."""
+        is_batch_job = progress.is_unattended_notebook() and not progress.is_executing_report()
+        if is_batch_job and "fail_if" not in self.model_fields_set:
+            return "invalid"
+        return self.fail_if
 
     def find_conflicts(self) -> list[str]:
         """Return one sentence per invalid combination of values. Each value has already been validated on its own."""

@@ -5,13 +5,11 @@ from __future__ import annotations
 import ast
 import contextlib
 import difflib
-import itertools
 import operator
-import re
 import sys
-from collections.abc import Iterable, Mapping, MutableMapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 from labkit._internal import tracebacks
 from labkit._internal.notice_records import print_and_record
@@ -19,11 +17,9 @@ from labkit._internal.progress import print_notice
 from labkit.errors import BadInput
 
 _PAPERMILL_HEADER = "# Parameters"
-_REVISION_VARIABLE = "_labkit_lab_revision"
 _NEAR_MISS_RATIO = 0.8
 _USUAL_TAGS = ("date", "model", "node", "repeat")  # each is one letter away from `rate`, `mode` or `repeats`
 _TAG_PREFIXES = ("build_", "ci_", "commit_", "git_", "job_", "pipeline_")  # `build_url` is no misspelt `url`
-_V03_PARAMETER_CELL = re.compile(r"(?m)^quick = .*# (the short version|record six short runs now), about")
 
 
 @dataclass(frozen=True)
@@ -32,17 +28,13 @@ class NotebookParameterValues:
 
     Attributes:
         values: the values by name, including any names that look like misspelt parameters.
-        in_cell: the names that the notebook's parameter cell sets.
         injected: the names that papermill set to a value other than null.
     """
 
     values: dict[str, Any]
-    in_cell: frozenset[str]
     injected: frozenset[str]
     stale: frozenset[str]
     """Variables left over from an earlier execution of the parameter cell, whose lines have since been deleted."""
-    lists_quick_preset: bool
-    """Whether the parameter cell spells out the values of the `quick` preset, as those saved from labkit 0.3 do."""
 
 
 def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> NotebookParameterValues:
@@ -70,9 +62,7 @@ def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> Noteb
         else ()
     )
     by_papermill = frozenset(name for name in injected if namespace.get(name) is not None)
-    return NotebookParameterValues(
-        values, frozenset(cell), by_papermill, frozenset(stale), bool(_V03_PARAMETER_CELL.search(source))
-    )
+    return NotebookParameterValues(values, by_papermill, frozenset(stale))
 
 
 def _find_parameter_cells(
@@ -93,62 +83,16 @@ def _is_papermill_cell(source: str) -> bool:
     return source.partition("\n")[0] == _PAPERMILL_HEADER
 
 
-def set_lab_revision(namespace: MutableMapping[str, Any], revision: int | None) -> None:
-    """Record a lab's revision among its variables, from which later cells read its parameters again."""
-    namespace[_REVISION_VARIABLE] = revision
-
-
-def get_lab_revision(namespace: Mapping[str, Any]) -> int | None:
-    """Return the revision that the lab passed to `start_lab`; None for a copy from labkit 0.11 or earlier."""
-    revision: int | None = namespace.get(_REVISION_VARIABLE)
-    return revision
-
-
-def is_declared_by_lab(namespace: Mapping[str, Any], name: str) -> bool:
-    """Return whether a lab's own parameter cell has set `name`. Outside a notebook, every variable counts."""
-    return bool(_list_declaring_cells(namespace, name)) if "In" in namespace else name in namespace
-
-
-class ParameterLine(NamedTuple):
-    """The line that a release added to a lab's parameter cell: the parameter above it, and how its comment begins."""
-
-    parameter_above: str
-    comment: str
-
-
-def has_labs_comment(namespace: Mapping[str, Any], name: str, line: ParameterLine) -> bool:
-    """Return whether the parameter cell has the lab's own line for `name`. Outside a notebook, any variable counts."""
-    if "In" not in namespace:
-        return name in namespace
-    return any(f"# {line.comment}" in code for code in _list_declaring_cells(namespace, name))
-
-
-def is_in_labs_place(namespace: Mapping[str, Any], name: str, line: ParameterLine) -> bool:
-    """Return whether the parameter cell sets `name` where the lab does, as after a student has retyped that line."""
-    cells = _list_declaring_cells(namespace, name)
-    return any((line.parameter_above, name) in itertools.pairwise(_parse_cell_assignments(code)) for code in cells)
-
-
-def _list_declaring_cells(namespace: Mapping[str, Any], name: str) -> list[str]:
-    cells = (code for code in namespace.get("In", ()) if isinstance(code, str) and not _is_papermill_cell(code))
-    return [code for code in cells if name in code and _parse_cell_assignments(code).keys() >= {name, "cluster_name"}]
-
-
-def check_parameter_names(namespace: Mapping[str, Any], known: Sequence[str], added: Sequence[str] = ()) -> list[str]:
+def check_parameter_names(namespace: Mapping[str, Any], known: Sequence[str]) -> list[str]:
     """Return a problem for each misspelt parameter of a lab, and warn about other names that the lab does not use.
 
     People pass further names to tag their jobs. Students add parameters of their own to the parameter cell, so a
-    name in that cell is an error only if it has replaced the parameter that it resembles. A name that is or resembles
-    a parameter `added` by a later release is no error, because jobs may already use it as a tag.
+    name in that cell is an error only if it has replaced the parameter that it resembles.
     """
     source, injected, _ = _find_parameter_cells(namespace, known)
     cell, problems = _parse_cell_assignments(source), []
     for name in (name for name in {**cell, **injected} if name not in known):
-        if name in added:
-            if name not in cell:
-                print_notice(f"`{name}` is not a parameter of this copy of the lab, which is older.", stderr=True)
-            continue
-        candidates = set(known if name in cell else [*known, *cell]).difference(added)
+        candidates = set(known if name in cell else [*known, *cell])
         near = [candidate for candidate in candidates if _is_near_miss(name.lower(), candidate)]
         matches = difflib.get_close_matches(name.lower(), near, n=1, cutoff=0)
         if matches and (name not in cell or matches[0] not in {*cell, "fail_if"}):

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.usefixtures("provider")
 JOB = labkit.Failover.build({"cluster": "night", "replicas": 1, "mode": "async"})
 SPLITS = f"""
 import labkit, time
-from labkit.experiments import run_setup
+from labkit.kit.measuring import run_setup
 with run_setup.open_run_and_cluster(labkit.Failover.build({JOB.as_dict()!r})) as (run, cluster):
     cluster.node("pg2").promote()
     print("two primaries", flush=True)

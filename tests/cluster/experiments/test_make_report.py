@@ -101,7 +101,7 @@ def count_workloads(run):
 @each_report
 def test_primary_is_busy_in_the_primary_only_arm_and_nearly_idle_when_replicas_serve_reads(made, job):
     run, _ = made
-    usage = labkit.resources(run).query("metric == 'cpu_percent'")
+    usage = labkit.frames.resources(run).query("metric == 'cpu_percent'")
     for workload in [job.only_workload] if job.only_workload else [GET_USER, SEARCH_USERS]:
         cpu = usage[usage.workload == workload].groupby(["arm", "node"])["value"].median()
         assert cpu[REPLICAS, "pg1"] < cpu[PRIMARY_ONLY, "pg1"] / 5, workload
@@ -111,7 +111,7 @@ def test_primary_is_busy_in_the_primary_only_arm_and_nearly_idle_when_replicas_s
 
 def fewest_points(run):
     """Check that each metric has a series per node, workload and arm, and return the length of the shortest."""
-    points = labkit.resources(run).drop_duplicates().groupby(["node", "metric", "workload", "arm"]).size()
+    points = labkit.frames.resources(run).drop_duplicates().groupby(["node", "metric", "workload", "arm"]).size()
     uncounted = labkit.frames.not_measured(run).query("reason.str.contains('block I/O')")["metric"].tolist()
     metrics = [name for name in PER_NODE + IN_DOCKER * (run.record.provider == "docker") if name not in uncounted]
     every = [("host", "load1"), *((node, name) for node in ("pg1", "pg2", "pg3") for name in metrics)]

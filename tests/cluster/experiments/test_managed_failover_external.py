@@ -16,7 +16,7 @@ from labkit.clusters import table_ownership
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
-from labkit.errors import BadInput, ClusterError, Declined, LabkitError, WaitTimeout
+from labkit.errors import BadInput, Declined, LabkitError, WaitTimeout
 from labkit.experiments.managed_failover import findings
 from labkit.ha.managers.external_cluster import SCRATCH_TABLE, attach_cluster, create_scratch_table
 from labkit.results.schema import ManagedFailoverBlock, trial_events
@@ -184,9 +184,6 @@ def test_connection_string_with_a_single_host_is_rejected(cluster: Cluster, monk
         watch()
 
 
-def test_up_returns_the_attached_servers_and_refuses_a_switchover(external: Cluster) -> None:
-    seen = labkit.up(manager="external")
-    assert [member.role for member in seen.members()] == ["primary", "replica", "replica"]
-    assert seen.primary().port == external.primary().port
-    with pytest.raises(ClusterError, match="belongs to others"):
-        seen.switchover()
+def test_up_knows_no_external_manager() -> None:
+    with pytest.raises(LabkitError, match="no manager 'external'"):
+        labkit.up(manager="external")

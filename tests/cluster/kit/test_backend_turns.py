@@ -12,6 +12,7 @@ from fixtures.api_server import serve_api
 from fixtures.calibration import ServerModel, check_figures_agree, count_busy_users, serve
 
 import labkit
+from labkit.analysis.statistics.compare import comparisons
 from labkit.errors import BadInput, ClusterError
 from labkit.kit.measuring import interleaved_time_slices
 from labkit.kit.measuring.prepared_load import PreparedLoad
@@ -164,7 +165,7 @@ def test_arms_have_own_lists_and_logins_and_lose_no_request_to_closed_connection
     assert by_name.keys() == {("GET /a", "old"), ("GET /b", "old"), ("GET /a", "new")}
     assert get_change(run, "new").n == 3
     assert set(labkit.open_run("two").samples("one")["arm"]) == {"old", "new"}
-    assert labkit.compare.comparisons(run)[0].differences_text.count("http://localhost") == 2
+    assert comparisons(run)[0].differences_text.count("http://localhost") == 2
     assert "GET /a, new" in run.report().read_text(encoding="utf-8")
 
 

@@ -6,7 +6,7 @@ from fixtures.calibration import ServerModel, check_figures_agree, create_sql_re
 
 import labkit
 from labkit.clusters.waiting import wait_until
-from labkit.results.schema import TIMEOUT_SQLSTATES
+from labkit.results.schema import CLIENT_TIMEOUT_SQLSTATES
 
 
 def create_http_request(port):
@@ -20,7 +20,7 @@ def load_over_http(cluster, model, **options):
 
 def check_counts(run, model):
     ops = run.table("ops")
-    answered = ops[~ops.sqlstate.isin(TIMEOUT_SQLSTATES)]
+    answered = ops[~ops.sqlstate.isin(CLIENT_TIMEOUT_SQLSTATES)]
     assert len(ops) == model.received
     assert (answered.outcome == "ok").sum() == model.count_responses(ok=True)
     assert (answered.outcome != "ok").sum() == model.count_responses(ok=False)

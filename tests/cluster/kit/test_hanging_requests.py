@@ -1,4 +1,4 @@
-"""Requests that hang when a load ends are counted with their waiting time; requests that are merely slow are not."""
+"""Requests that time out, or hang when a load ends, count with their waiting time; merely slow ones are no errors."""
 
 import socket
 import time
@@ -11,6 +11,7 @@ from fixtures.loads import in_background, load_on
 
 import labkit
 from labkit import frames
+from labkit.analysis.frames import request_stats
 from labkit.clusters.waiting import wait_until
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.results.schema import DEADLINE_EXCEEDED
@@ -75,6 +76,39 @@ def test_scripts_that_hang_at_the_end_of_a_timed_load_count_with_their_waiting_t
     assert row.errors == 3 == round((by_script.error_share * by_script.requests).sum())
     assert row.max_ms >= 1900
     assert by_script.p99_ms.max() > 1000
+
+
+def test_timeouts_in_the_middle_of_a_load_count_as_latency_in_every_view(make_cluster, tmp_path):
+    cluster = make_cluster(replicas=0)
+    cluster.primary().sql("CREATE SEQUENCE calls; CREATE SEQUENCE other; GRANT ALL ON calls, other TO labkit_app")
+    (tmp_path / "stalls.sql").write_text("SELECT pg_sleep(CASE nextval('calls') WHEN 10 THEN 60 ELSE 0.01 END)")
+    (tmp_path / "fails.sql").write_text("SELECT 1 / (nextval('other') % 10 - 9)")
+    scripts = f"{tmp_path / 'stalls.sql'},{tmp_path / 'fails.sql'}"
+    run = labkit.load_test(cluster, scripts, vus=2, duration_s=3, warmup_s=0, timeout_s=1)
+    row, requests, errors = run.table().iloc[0], run.requests(), frames.errors(run).set_index("sqlstate").requests
+    timeouts = requests[(requests.outcome != "ok") & (requests.latency_ms >= 990)]
+    assert len(timeouts) == row.errors - errors["22012"] > 0
+    assert timeouts.second.min() + 1 < row.measured_s
+    assert row.max_ms == pytest.approx(timeouts.latency_ms.max()) == frames.ecdf(run).latency_ms.max()
+    total_ms = timeouts.latency_ms.sum() + requests.latency_ms[requests.outcome == "ok"].sum()
+    assert row.mean_ms * (row.requests - errors["22012"]) == pytest.approx(total_ms)
+    by_script = request_stats._tabulate_by_script(run).set_index("script")
+    assert by_script.max_ms.max() == row.max_ms
+    assert by_script.max_ms.idxmax().startswith("stalls")
+    assert [(each.verdict, each.value) for each in labkit.expect(run, "max < 500 ms").rows] == [("broken", row.max_ms)]
+    assert labkit.expect(run, "max < 30 s", "errors < 100 %").rows[0].verdict == "cannot tell"
+
+
+def test_failed_nowait_is_no_timeout_and_adds_no_latency(make_cluster, tmp_path):
+    cluster = make_cluster(replicas=0)
+    cluster.primary().sql("CREATE TABLE seats AS SELECT 1 AS id; GRANT ALL ON seats TO labkit_app")
+    script = tmp_path / "book.sql"
+    script.write_text("BEGIN;\nSELECT id FROM seats FOR UPDATE NOWAIT;\nSELECT pg_sleep(0.1);\nCOMMIT;\n")
+    run = labkit.load_test(cluster, str(script), vus=3, duration_s=1, warmup_s=0)
+    row = run.table().iloc[0]
+    assert frames.errors(run).set_index("sqlstate").requests["55P03"] > row.requests / 2
+    assert row.p50_ms >= 100
+    assert "timed out" not in str(run.answer)
 
 
 def test_http_requests_that_hang_when_the_load_stops_are_recorded(scripted, tmp_path):

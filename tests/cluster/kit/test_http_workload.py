@@ -205,7 +205,8 @@ def test_a_kill_explains_5xx_errors_and_a_load_starts_while_the_primary_is_down(
     assert load.run.table()["errors"].item() > 0
     assert not load.run.answer.problems
     log = "".join(path.read_text(encoding="utf-8") for path in (load.run.path / "logs").iterdir())
-    assert "SELECT '***'::int" in log
+    assert "SELECT '…'::int" in log
+    assert PASSWORD not in log
     run = labkit.load_test(own_cluster, api.get("/user"), rate=100, **SHORT)
     assert run.table()["errors"].item() == 0
     assert not run.answer.problems

@@ -89,7 +89,7 @@ def test_default_run_interleaves_arms_records_all_metrics_and_skips_an_impossibl
     assert run.passed, run.problem
     assert run.answer.rows[0].interleaved
     assert (run.parameters["rounds"], run.parameters["comparison"]) == (3, "turns")
-    found = labkit.resources(run).groupby(["node", "metric"])[["arm", "round"]]
+    found = labkit.frames.resources(run).groupby(["node", "metric"])[["arm", "round"]]
     rates = ["cpu_percent", "read_bytes_per_s", "written_bytes_per_s", "memory_bytes"]
     for node in ("pg1", "pg2", "pg3"):
         for metric in rates:
@@ -208,5 +208,7 @@ def test_cpu_budget_runs_on_embedded_servers_and_restores_their_limits(cluster, 
     assert [opened["limited", PRIMARY_ONLY], opened["limited", REPLICAS]] == [[2], [2, 2]]
     assert [len(pair.differs) for pair in run.record.comparisons] == [1]
     assert [result.node_cpus for result in run.record.interleaved] == [None, 0.1]
-    cpu = labkit.resources(run).query("workload.str.contains('0.1') and node == 'pg1' and metric == 'cpu_percent'")
+    cpu = labkit.frames.resources(run).query(
+        "workload.str.contains('0.1') and node == 'pg1' and metric == 'cpu_percent'"
+    )
     assert cpu[cpu["arm"] == PRIMARY_ONLY]["value"].mean() > 0

@@ -5,9 +5,9 @@ import time
 
 import psutil
 import pytest
+from fixtures.read_findings import describe_comparisons
 
 import labkit
-from labkit.course.labs import read_finding
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="CPU use is attributed to programs only on Linux")
 BUSY = "SELECT count(*) FROM generate_series(1, 20000)"
@@ -68,7 +68,7 @@ def test_finding_begins_with_a_slowed_generator(cluster):
     # If other tests stall the servers for a tenth of the measured time, the generator really is idle.
     run = labkit.load_test(cluster, "SELECT 1", on=TARGETS, vus=64, duration_s=4)
     assert set(labkit.frames.saturation(run)["kind"]) == {"generator"}
-    assert "load generator" in read_finding.describe_comparisons({"reads": run})[0]
+    assert "load generator" in describe_comparisons({"reads": run})[0]
 
 
 @pytest.mark.skipif(CORES > 2, reason="two slowed generators would leave cores idle, and still be the limit")
@@ -76,4 +76,4 @@ def test_finding_begins_with_a_slowed_generator(cluster):
 def test_second_slowed_generator_fills_two_cores(cluster):
     run = labkit.load_test(cluster, "SELECT 1", on=TARGETS, vus=64, duration_s=1.5, processes=2)
     assert set(labkit.frames.saturation(run)["kind"]) == {"machine"}
-    assert "generator" not in " ".join(read_finding.describe_comparisons({"reads": run}))
+    assert "generator" not in " ".join(describe_comparisons({"reads": run}))

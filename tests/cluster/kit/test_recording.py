@@ -64,7 +64,7 @@ def test_k6_requests_and_samples_agree_in_time(cluster: Cluster, tmp_path: Path)
     assert table["requests"].to_dict() == {"get": served.count("/get"), "missing": served.count("/missing")}
     assert table["errors"].to_dict() == {"get": 0, "missing": served[21:].count("/missing")}
     first_error_s = run.requests().query("outcome != 'ok'")["second"].min()
-    samples = labkit.resources(run).query("node == 'pg1' and metric == 'connections_idle_in_transaction'")
+    samples = labkit.frames.resources(run).query("node == 'pg1' and metric == 'connections_idle_in_transaction'")
     last_without_s, first_with_s = (
         samples.query("value == 0")["second"].max(),
         samples.query("value > 0")["second"].min(),

@@ -1,4 +1,4 @@
-"""The frames of a cluster and of a new run with a kill can be saved, as in 0.6.0."""
+"""The frames of a cluster and of a new run with a kill can be saved."""
 
 import pytest
 from releases import saving

@@ -1,6 +1,7 @@
 """`Node.log`, `Run.log` and the log lines that errors quote."""
 
 import contextlib
+import re
 
 import pytest
 from fixtures.clusters import MakeCluster
@@ -69,6 +70,39 @@ def test_run_log_is_on_the_run_time_axis_under_any_prefix_and_zone(make_cluster:
         assert from_ns - 5e7 <= mark_ns <= to_ns + 5e7
     assert log["message"].str.contains("ready to accept connections").sum() == 3
     assert not [file for file in run.path.rglob("*") if file.is_file() and b"hunter2" in file.read_bytes()]
+
+
+def test_run_stores_no_rows_keys_parameters_or_literals_but_node_log_has_them(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(replicas=0)
+    node = cluster.primary()
+    node.sql("""
+        CREATE TABLE accounts (id int PRIMARY KEY, email text UNIQUE, logins int CHECK (logins < 5));
+        INSERT INTO accounts VALUES (1, E'private@a (b)\\nprivate''s', 0);
+        GRANT ALL ON accounts TO labkit_app""")
+    scripts = ["UPDATE accounts SET logins = logins + 5;", "UPDATE accounts SET logins = email::int;"]
+    runs = [labkit.load_test(cluster, script, rate=20, duration_s=0.5, warmup_s=0) for script in scripts]
+    node.configure({"log_statement": "all", "log_parameter_max_length_on_error": -1})
+    statements = [
+        ("INSERT INTO accounts SELECT 2, email, 0 FROM accounts", None),
+        ("INSERT INTO accounts VALUES (987654321, %s, 9)", ["private"]),
+        ("DO $$BEGIN INSERT INTO accounts VALUES (987654321, 'private', 9); END$$", None),
+        ("""SELECT '{"name": private}'::json""", None),
+        ("SELECT 'private", None),
+    ]
+    with contextlib.suppress(ClusterError), labkit.record(cluster) as recording:
+        for statement in statements:
+            with pytest.raises(ClusterError):
+                node.sql(*statement)
+        node.sql(*statements[1])
+    for run in (*runs, recording.run):
+        run.report()
+        files = [file for file in run.path.rglob("*") if file.suffix in (".json", ".jsonl", ".log", ".csv", ".html")]
+        assert [file.name for file in files if re.search(r"private[@'\"},]|987654321", file.read_text())] == []
+    stored = "\n".join(recording.run.log()["message"])
+    assert "private" not in stored
+    assert 'unique constraint "accounts_email_key"\nDETAIL:  Key (email)=(…) already exists.' in stored
+    assert "INSERT INTO accounts VALUES (…, $1, …)" in stored
+    assert len(node.log(r"Failing row contains \(987654321, private, 9\)")) == 3
 
 
 def test_large_log_keeps_its_beginning_and_end_and_warns(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

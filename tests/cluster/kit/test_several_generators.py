@@ -113,7 +113,7 @@ def test_auto_is_one_generator_where_more_would_be_refused(cluster, monkeypatch)
     assert run.parameters["processes"] == 1
 
 
-def test_suspension_is_reported_with_its_length(cluster, monkeypatch):
+def test_suspension_makes_the_load_invalid(cluster, monkeypatch):
     def suspend_the_generator(reads, *_):
         (pid,) = reads.generators.pids
         wait_until(lambda: not cluster.primary().sql(sleeping).empty, 30, "the load to start")
@@ -124,8 +124,8 @@ def test_suspension_is_reported_with_its_length(cluster, monkeypatch):
     monkeypatch.setattr(PreparedLoad, "on_block_start", suspend_the_generator)
     run = labkit.load_test(cluster, "SELECT pg_sleep(0.05)", vus=2, duration_s=3, warmup_s=0)
     assert run.blocks[0].suspended_ns > 2.9e9
-    assert run.answer.short_warning == "suspended"
-    assert any("suspended for" in warning for warning in run.warnings)
+    assert "suspended for" in run.problem
+    assert sum("suspended for" in warning for warning in run.warnings) == 1
 
 
 @on_linux

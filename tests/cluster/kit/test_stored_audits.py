@@ -38,13 +38,15 @@ def test_the_freshest_replica_leads_and_no_other_audit_hides_a_loss(own_cluster)
             replica.disconnect()
             wait_for_rows(old)
         old.kill()
-    run, problem = writes.run, writes.run.problem
+    run = writes.run
     assert 'id="audits"' not in run.report().read_text(encoding="utf-8")
     assert run_audit_command(run) == (1, [])
 
     behind = labkit.audit(run, on=lagging)
     assert run_audit_command(run) == (1, [False])
+    assert run.passed, "a lagging replica does not show what the cluster lost"
     first = labkit.audit(run, on=freshest)
+    assert (run.passed, run.table()["passed"].any()) == (False, False)
     assert behind.lost > first.lost == first.acknowledged - count_rows(freshest) > 0
     says = run.answer.says
     assert says.startswith(f"{first.lost:,} of {first.acknowledged:,} acknowledged rows are lost")
@@ -62,7 +64,9 @@ def test_the_freshest_replica_leads_and_no_other_audit_hides_a_loss(own_cluster)
     assert run_audit_command(run) == (1, [False, True, False, False, False])
     report = run.report().read_text(encoding="utf-8")
     assert all(text in report for text in run.audits().text)
-    assert run.problem == problem
+    assert f"{first.lost:,} of" in run.problem
+    assert f"{behind.lost:,} of" in run.problem
+    assert not run.answer.problems
 
 
 def test_a_promoted_node_leads_although_the_old_primary_was_audited_first(make_cluster):

@@ -10,6 +10,7 @@ import pytest
 from fixtures.run_records import a_host_cpu
 from fixtures.synthetic_runs import ARMS, MakeRun, Recipe, as_if_asked, build, shares_samples
 
+from labkit import frames, plots
 from labkit._internal.number_formatting import (
     UNKNOWN,
     format_measurement,
@@ -17,7 +18,6 @@ from labkit._internal.number_formatting import (
     format_percent_one_decimal,
     format_quantity,
 )
-from labkit.analysis import frames, plots
 from labkit.analysis.report import sentences, tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import run_comparison
@@ -263,13 +263,6 @@ def test_runs_in_one_comparison_group_concatenate_time_series_and_pool_latencies
     assert curve.set_index("share").loc[0.99, "latency_ms"] == pytest.approx(pooled["p99_ms"])
 
 
-def test_deprecated_arm_comparison_sentence_function_still_works_and_warns(make_run: MakeRun) -> None:
-    run = make_run(**SHORT, rates={("get-user", "replicas-round-robin"): 400.0}, rounds=4)
-    row = compare.arms(run, ["requests_per_s"]).iloc[0]
-    with pytest.warns(DeprecationWarning, match="labkit.sentences.of_arms"):
-        assert "% fewer get-user requests" in sentences.of_arms(run, row)  # type: ignore[attr-defined]
-
-
 def test_comparison_warning_names_the_group_whose_requests_failed(make_run: MakeRun) -> None:
     failing = make_run(**SHORT, failures={("get-user", "replicas-round-robin"): 10**6})
     found = run_comparison.summarize_comparison(make_run(**SHORT), failing)
@@ -320,7 +313,7 @@ def test_parameter_warning_precedes_cpu_warning_and_lists_load_parameters_first(
     assert run_comparison.summarize_comparison(a, b).next[0].answer.startswith("vus (")
 
 
-def test_arms_accepts_a_run_name_and_warns_about_an_unknown_metric():
-    with pytest.warns(UserWarning, match=r"\['p99'\].*p99_ms"):
-        changes = compare.arms("777bd0", ["p99", "p50_ms"])
-    assert set(changes.metric) == {"p50_ms"}
+def test_arms_accepts_a_run_name_and_refuses_an_unknown_metric():
+    with pytest.raises(BadInput, match=r"\['p99'\].*p99_ms"):
+        compare.arms("777bd0", ["p99", "p50_ms"])
+    assert set(compare.arms("777bd0", ["p50_ms"]).metric) == {"p50_ms"}

@@ -83,7 +83,7 @@ def test_run_with_cpu_interference_gives_unbounded_intervals() -> None:
 
 @shares_samples
 def test_concurrency_sweeps_are_compared_at_each_user_count() -> None:
-    run = labkit.open_run("969ed9")
+    run = labkit.open_run("aa89a1")
     found = labkit.compare(run, run).loc["p99_ms"]
     assert found[["vus", "after"]].to_numpy().tolist() == run.table()[["vus", "p99_ms"]].to_numpy().tolist()
     assert set(found["n"]) == {3}

@@ -5,10 +5,10 @@ import numpy as np
 import pytest
 from bs4 import BeautifulSoup
 from fixtures import synthetic_runs
+from fixtures.read_findings import describe_comparisons
 
 import labkit
 from labkit.analysis.charts.over_time import build_overview_chart
-from labkit.course.labs import read_finding
 
 pytestmark = pytest.mark.slow
 
@@ -56,6 +56,6 @@ def test_disk_axes_cover_the_data_and_one_mib_per_second(make_reading_run, mib_p
     ],
 )
 def test_finding_describes_the_disk_only_from_the_kernels_counters(make_reading_run, mib_per_s, source, expected):
-    sentences = read_finding.describe_comparisons({"reads": make_reading_run(mib_per_s, source)})
+    sentences = describe_comparisons({"reads": make_reading_run(mib_per_s, source)})
     for words, sentence in zip(expected, [each for each in sentences if "disk reads" in each], strict=True):
         assert words in sentence

@@ -99,7 +99,7 @@ def test_k6_export_has_the_structure_of_a_k6_summary(make_run: Callable[..., Run
     assert content["metrics"]["iterations"]["values"]["count"] == head["requests"].sum()
     pooled = np.concatenate(
         [
-            rows.get_successful_latencies_ms("latency")
+            rows.get_latencies_ms("latency")
             for block in read_measured_blocks(run)
             for rows in block.iter_request_chunks()
         ]

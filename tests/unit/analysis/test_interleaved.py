@@ -129,11 +129,3 @@ def test_long_table_cell_is_rendered_below_the_table_and_escaped():
     table, _, below = TextTable({"limit": ["CPU"], "because": [paragraph]})._repr_html_().partition("</table>")
     assert ("CPU" in table, "word&lt;" in table) == (True, False)
     assert below.count("&lt;b&gt;word") == 20
-
-
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_names_that_public_modules_once_imported_still_work(make_run):
-    run = with_turns(make_run(rounds=4, workloads=("get-user",)), 2)
-    rates = labkit.tables.get_paired_throughputs(run, "get-user", REPLICAS, PRIMARY_ONLY)
-    assert rates == ([1000, 1010, 990, 1000], [2000, 1990, 2010, 2005])
-    assert labkit.compare.cache_frame_per_run(frames.interleaved)(run).equals(frames.interleaved(run))

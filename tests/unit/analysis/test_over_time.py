@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import labkit
-from labkit.analysis import plots
+from labkit import plots
 from labkit.analysis.charts.over_time import MAX_POINTS, downsample
 from labkit.analysis.metric_definitions import METRICS
 from labkit.errors import BadInput

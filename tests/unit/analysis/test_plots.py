@@ -14,7 +14,7 @@ from fixtures.figure_checks import check_legible
 from fixtures.synthetic_runs import ARMS, MORE_ARMS, UNMEASURED, MakeRun
 from matplotlib.figure import Figure
 
-from labkit.analysis import frames, plots
+from labkit import frames, plots
 from labkit.analysis.plots import panels
 from labkit.analysis.plots.style import arm_colour
 from labkit.analysis.report import tables
@@ -63,14 +63,14 @@ def test_plot_has_a_column_per_arm_and_a_row_per_workload_with_a_shared_scale(ma
 
 @pytest.mark.quick
 def test_lines_match_the_frame_and_break_between_rounds(seconds: pd.DataFrame) -> None:
-    ax = panels.draw_throughput(one(seconds), Figure().subplots())
+    ax = panels.THROUGHPUT.draw(one(seconds), Figure().subplots())
     drawn = ax.get_lines()[0].get_ydata()
     assert np.isnan(drawn).sum() == 2  # three rounds
     assert drawn[~np.isnan(drawn)].tolist() == one(seconds)["requests_per_s"].tolist()
 
 
 def test_each_arm_has_the_same_colour_in_every_panel(seconds: pd.DataFrame, recorded_run: Run) -> None:
-    for frame, draw in ((seconds, panels.draw_throughput), (frames.ecdf(recorded_run), panels.draw_ecdf)):
+    for frame, draw in ((seconds, panels.THROUGHPUT.draw), (frames.ecdf(recorded_run), panels.draw_ecdf)):
         for arm in ("primary-only", "replicas-round-robin"):
             ax = draw(frame[(frame["workload"] == "get-user") & (frame["arm"] == arm)], Figure().subplots())
             assert ax.get_lines()[0].get_color() == arm_colour(arm)

@@ -10,8 +10,8 @@ import pytest
 from fixtures.figure_checks import check_legible
 from matplotlib.axes import Axes
 
+from labkit import plots
 from labkit._internal import sync_replication_setting
-from labkit.analysis import plots
 from labkit.analysis.plots.style import commit_level_marker, commit_level_style, replication_mode_colour
 from labkit.experiments.durability_matrix import figures
 from labkit.experiments.quorum_commit.figures import plot_commit_costs

@@ -7,9 +7,9 @@ from fixtures.figure_checks import check_legible
 import labkit
 from labkit import frames
 from labkit.analysis.charts.over_time import build_overview_chart
-from labkit.analysis.plots import by_users, side_by_side
 from labkit.errors import BadInput, RunNotFound
 from labkit.kit.arguments import is_script_text
+from labkit.plots import by_users, side_by_side
 from labkit.results.schema.events import UserOperation
 
 pytestmark = pytest.mark.slow

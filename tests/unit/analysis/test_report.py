@@ -12,8 +12,9 @@ from bs4 import BeautifulSoup
 from fixtures.synthetic_runs import MakeRun, edit
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
-from labkit.analysis import plots
+from labkit import plots
 from labkit.analysis.formatting import TextTable, UntruncatedTable
+from labkit.analysis.plots import style
 from labkit.analysis.report import html_embedding, report, tables
 from labkit.analysis.report.page import ReportFrontMatter
 from labkit.experiments import catalogue
@@ -68,10 +69,10 @@ def test_figure_is_inlined_as_svg_with_an_accessible_label(page: str) -> None:
 
 def test_figures_share_a_page_without_sharing_ids_or_styles() -> None:
     """matplotlib reuses ids in every figure, and emits a style rule that would apply to the entire page."""
-    with plots.style.style_context():
+    with style.style_context():
         sheet = plots.FigureWithAltText()
         (point,) = sheet.subplots().plot([1, 2], [1, 2], "o")
-        plots.style.set_tooltip(point, "<2 & more")
+        style.set_tooltip(point, "<2 & more")
     embedded = html_embedding.make_svg_embedder()
     page = BeautifulSoup(embedded(sheet.svg(), "one") + embedded(sheet.svg(), "two"), "html.parser")
     for number, figure in enumerate(page.find_all("svg"), start=1):

@@ -125,7 +125,7 @@ def test_command_compares_the_primary_with_the_replicas(record):
 
 @shares_samples
 def test_command_compares_a_sweep_at_each_number_of_users():
-    run = labkit.open_run("969ed9")
+    run = labkit.open_run("aa89a1")
     rows = labkit.compare.runs([run], [run], ["p99_ms"])
     assert (
         rows.set_index(["arm", "vus"])["other"].to_dict() == run.table().set_index(["arm", "vus"])["p99_ms"].to_dict()

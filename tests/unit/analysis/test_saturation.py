@@ -3,11 +3,12 @@
 import matplotlib.pyplot as plt
 import pytest
 from bs4 import BeautifulSoup
+from fixtures.read_findings import describe_comparisons
 from fixtures.run_records import a_host_cpu
 from fixtures.synthetic_runs import ARMS, sample_of
 
 import labkit
-from labkit.course.labs import lab_report, read_finding
+from labkit.course.labs import lab_report
 from labkit.results.schema import InterleavedResult
 
 pytestmark = pytest.mark.slow
@@ -111,7 +112,7 @@ def test_findings_name_labkit_first_and_each_workloads_limit_and_cut_no_result(m
     limited = make_run(workloads=("get-user",), seed=2, **SMALL)
     limited.update(interleaved=[InterleavedResult(workload="get-user", node_cpus=0.25, separate=False)])
     runs = {"reads": run, "quota": limited, "failed": make_run(wrong=50, seed=3, **SMALL)}
-    sentences = list(filter(None, read_finding.describe_comparisons(runs)))
+    sentences = list(filter(None, describe_comparisons(runs)))
     text = " ".join(lab_report.build_finding(sentences, runs).data["text/plain"].split())
     assert len(sentences) > 4
     assert "“failed” is not valid" in text
@@ -121,11 +122,11 @@ def test_findings_name_labkit_first_and_each_workloads_limit_and_cut_no_result(m
 
 def test_estimate_of_memory_stays_out_of_the_finding(make_run):
     run = make_run(workloads=("get-user",), **SMALL)
-    assert "memory" in " ".join(read_finding.describe_comparisons({"reads": run}))
+    assert "memory" in " ".join(describe_comparisons({"reads": run}))
     run.update(disk_write_source="pg_stat_io")
-    assert "memory" not in " ".join(read_finding.describe_comparisons({"reads": labkit.open_run(run.path)}))
+    assert "memory" not in " ".join(describe_comparisons({"reads": labkit.open_run(run.path)}))
     run.update(memory_is_estimated=False)  # a Linux kernel without /proc/PID/io
-    assert "memory" in " ".join(read_finding.describe_comparisons({"reads": labkit.open_run(run.path)}))
+    assert "memory" in " ".join(describe_comparisons({"reads": labkit.open_run(run.path)}))
 
 
 @pytest.mark.parametrize(

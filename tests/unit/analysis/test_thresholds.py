@@ -18,6 +18,7 @@ from benchmarks import verdicts
 from labkit.analysis.report.page import ReportFrontMatter, render_page
 from labkit.analysis.statistics import compare
 from labkit.analysis.thresholds import parser
+from labkit.analysis.thresholds.estimates import MIN_RUN_NOISE
 from labkit.analysis.thresholds.results import ThresholdReport
 from labkit.errors import BadInput, RunError, RunNotFound
 from labkit.results import run_labels
@@ -81,15 +82,15 @@ def test_verdicts_follow_the_interval_and_set_exit_code_and_junit_report(make_ru
     p50 = run.table()["p50_ms"][0]
     texts = ["replicas: requests/s > +20 %", f"primary: p50 < {p50:.3f} ms", "primary: requests/s > 1200"]
     assert verdicts_of(labkit.expect(run, *texts)) == ["held", "cannot tell", "broken"]
-    assert labkit.expect(run, *texts[:2])
-    assert not labkit.expect(run, *texts[:2], strict=True)
+    assert labkit.expect(run, texts[0])
+    assert not labkit.expect(run, *texts, strict=False)
     file = tmp_path / "new" / "junit.xml"
     words = [word for text in texts for word in ("--expect", text)]
     done = invoke("report", "<b> & co", *words, "--junit", str(file), "--no-report", "--json")
     assert (done.exit_code, json.loads(done.stdout)["thresholds"]["passed"]) == (1, False)
     assert not run.report_path.exists()
     suite = ElementTree.parse(file).getroot()[0]
-    assert (suite.get("name"), suite.get("failures"), suite.get("skipped")) == ("labkit <b> & co", "1", "1")
+    assert (suite.get("name"), suite.get("failures"), suite.get("skipped")) == ("labkit <b> & co", "2", "0")
     assert invoke("report", run.id, "--expect", "p99 < soon", "--junit", str(file)).exit_code == 2
     assert not file.exists()
     file.write_text("<project/>")
@@ -97,6 +98,22 @@ def test_verdicts_follow_the_interval_and_set_exit_code_and_junit_report(make_ru
     assert file.read_text() == "<project/>"
     with pytest.raises(RunError, match="broken"):
         labkit.run("read-scaling", run_id=run.id, expect=texts)
+
+
+def test_inconclusive_threshold_fails_everywhere_unless_strict_is_off(make_run: MakeRun, tmp_path: Path) -> None:
+    run, file = make_run(workloads=ONE, arms=ARMS[:1]), tmp_path / "junit.xml"
+    text = f"p50 < {run.table()['p50_ms'][0]:.3f} ms"
+    assert labkit.expect(run, text).heading == "Failed: 1 cannot tell."
+    assert not labkit.expect(run, text)
+    assert labkit.expect(run, text, strict=False)
+    with pytest.raises(RunError, match="cannot tell"):
+        labkit.run("read-scaling", run_id=run.id, expect=text)
+    assert labkit.run("read-scaling", run_id=run.id, expect=text, strict=False).id == run.id
+    for options, exit_code, result in (([], 1, "failure"), (["--no-strict"], 0, "skipped")):
+        done = invoke("report", run.id, "--no-report", "--expect", text, "--junit", str(file), *options)
+        assert done.exit_code == exit_code
+        assert [element.tag for element in ElementTree.parse(file).findall(".//testcase/*")] == [result]
+    assert "--no-strict needs --expect" in invoke("report", run.id, "--no-strict").stderr
 
 
 def test_error_threshold_overrides_only_the_default_error_limit(make_run: MakeRun) -> None:
@@ -182,14 +199,52 @@ def test_comparison_lists_script_version_and_setting_changes_without_guessing_de
     ]
 
 
-def test_slowdown_caused_by_other_programs_is_inconclusive(make_run: MakeRun) -> None:
-    busy = HostCpu(cores=2, servers={}, generator=0.5, lab=0.0, kernel=0.0, others=1.5, idle=0.0, stolen=0.0)
-    quiet, slowed = (
-        make_run(workloads=ONE, arms=ARMS[:1]),
-        make_run(workloads=ONE, arms=ARMS[:1], rate=400, host_cpu=busy),
-    )
-    assert verdicts_of(labkit.expect(slowed, "requests/s > -5 %", against=quiet)) == ["cannot tell"]
-    assert verdicts_of(labkit.expect(slowed, "requests/s > -90 %", against=quiet)) == ["held"]
+def test_other_programs_widen_a_change_by_their_share_of_the_cores(make_run: MakeRun) -> None:
+    busy = HostCpu(cores=8, servers={}, generator=1.0, lab=0.0, kernel=0.0, others=2.0, idle=5.0, stolen=0.0)
+    fast = make_run(workloads=ONE, arms=ARMS[:1], rate=1000)
+    slow, disturbed = (make_run(workloads=ONE, arms=ARMS[:1], rate=100, **cpu) for cpu in ({}, {"host_cpu": busy}))
+
+    def measure_ratio_limits(after: Run, before: Run, text: str) -> np.ndarray:
+        (row,) = labkit.expect(after, text, against=before).rows
+        return 1 + np.array([row.low, row.high])
+
+    for text, factors in (("requests/s > -5 %", np.array([1, 4 / 3])), ("mean < +5 %", np.array([3 / 4, 1]))):
+        as_candidate, as_baseline = measure_ratio_limits(slow, fast, text), measure_ratio_limits(fast, slow, text)
+        assert measure_ratio_limits(disturbed, fast, text) == pytest.approx(as_candidate * factors)
+        assert measure_ratio_limits(fast, disturbed, text) == pytest.approx(as_baseline / factors[::-1])
+    report = labkit.expect(disturbed, "requests/s > -5 %", against=fast, strict=False)
+    assert (verdicts_of(report), report.passed) == (["broken"], False)
+    assert "25 %" in report.rows[0].remark
+
+
+def test_latency_that_depends_on_a_timeout_can_be_broken_but_cannot_hold(make_run: MakeRun) -> None:
+    run = make_run(workloads=ONE, failures={REPLICAS: 80}, sqlstate="LK001")
+
+    def judge(*texts: str) -> list[str]:
+        return verdicts_of(labkit.expect(run, "errors < 50 %", *texts))[2:]
+
+    for figure in ("max", "mean", "p99"):
+        assert judge(f"{figure} < 10 s", f"replicas: {figure} < 1 ms") == ["held", "cannot tell", "broken"]
+    assert judge("p99 < +900 %", "p99 < -90 %", "requests/s > -50 %") == ["cannot tell", "broken", "held"]
+
+
+def test_timeouts_leave_a_change_between_runs_open_on_their_side_only(make_run: MakeRun) -> None:
+    healthy = make_run(workloads=ONE, arms=ARMS[:1])
+    timed_out = make_run(workloads=ONE, arms=ARMS[:1], failures={PRIMARY: 1}, sqlstate="57014")
+    texts = "mean < +900 %", "mean < -90 %"
+    assert verdicts_of(labkit.expect(timed_out, *texts, against=healthy)) == ["cannot tell", "broken"]
+    assert verdicts_of(labkit.expect(healthy, *texts, against=timed_out)) == ["held", "cannot tell"]
+
+
+def test_lock_not_available_may_have_been_a_timeout(make_run: MakeRun) -> None:
+    run = make_run(workloads=ONE, arms=ARMS[:1], failures={PRIMARY: 1900}, sqlstate="55P03")
+    longest, mean, _ = labkit.expect(run, "max < 10 s", "mean < 10 s", "errors < 100 %").rows
+    assert longest.value < longest.high == pytest.approx(run.requests().latency_ms.max())
+    assert mean.high < 10_000
+
+
+def test_unchanged_code_passes_the_regression_example_with_five_runs_each() -> None:
+    assert verdicts.count_runs_to_pass(0.3, MIN_RUN_NOISE) == 5
 
 
 def test_failover_thresholds_check_lost_rows_and_outage() -> None:

@@ -230,7 +230,7 @@ def test_jupyterlab_serves_bundled_notebooks_read_only_and_their_copies_writable
     shown = {entry["name"] for entry in jupyter.request("GET", "contents/")["content"]}
     assert {"README.md", "docs", "my_notebooks"} <= shown
     originals = {entry["name"] for entry in jupyter.request("GET", "contents/notebooks")["content"]}
-    assert originals == {*outline.LESSONS, "labs"}
+    assert originals == {*outline.LESSONS, "labs", "README.md"}
     original = jupyter.request("GET", "contents/notebooks/01_read_scaling.ipynb")
     copy = jupyter.request("GET", "contents/my_notebooks/01_read_scaling.ipynb")
     assert not original["writable"]

@@ -102,7 +102,7 @@ def test_metrics_missing_from_the_source_are_omitted(monkeypatch: pytest.MonkeyP
 def test_drifting_recording_is_split_into_rounds_and_gets_wider_intervals() -> None:
     drifting = table(side="a").assign(latency_ms=lambda rows: rows["latency_ms"] * (1 + rows["time"] / 60))
     run = labkit.from_requests(pd.concat([drifting, table(seed=1, begins=40, side="b")]))
-    rounds = labkit.rounds(run).pivot_table("p50_ms", "round", "arm")
+    rounds = labkit.frames.rounds(run).pivot_table("p50_ms", "round", "arm")
     _, low, high = intervals.paired_ratio(rounds["a"], rounds["b"])
     p50 = next(row for row in run.answer.rows if row.measure == "p50, ms")
     assert len(rounds) == 6
@@ -365,3 +365,43 @@ def test_jmeter_counts_each_sample_once_in_csv_and_xml() -> None:
         Path("r.jtl").write_text("\n".join(lines), encoding="utf-8")
         found = labkit.headline(import_logs("jmeter", ["r.jtl"])).iloc[0]
         assert found[["requests", "requests_per_s", "mean_ms"]].tolist() == pytest.approx([20, 10, 100])
+
+
+def import_with_one_failure(tool: str, elapsed_ms: int, status: str, message: str) -> labkit.Run:
+    """Import 299 requests of 6 to 10 ms, and one that failed in the middle of the test."""
+    header = {
+        "k6": "metric_name,timestamp,metric_value,expected_response,status,error",
+        "jmeter": "label,timeStamp,elapsed,success,responseCode,responseMessage",
+    }[tool]
+    results = [f"{10 - n % 5},true,200," for n in range(300)]
+    results[100] = f"{elapsed_ms},false,{status},{message}"
+    rows = [f"http_req_duration,{EPOCH * 1000 + 20 * n},{result}" for n, result in enumerate(results)]
+    Path("log.csv").write_text("\n".join([header, *rows]) + "\n", encoding="utf-8")
+    return import_logs(tool, ["log.csv"])
+
+
+@pytest.mark.parametrize(
+    ("tool", "elapsed_ms", "status", "message", "max_ms", "verdict"),
+    [
+        ("k6", 1000, "0", "request timeout", 1000, "broken"),
+        ("k6", 0, "0", "dial: i/o timeout", 10, "cannot tell"),
+        ("k6", 1000, "504", "", 1000, "broken"),
+        ("k6", 1000, "500", "", 10, "held"),
+        ("jmeter", 1000, "Non HTTP response code: java.net.SocketTimeoutException", "Read timed out", 1000, "broken"),
+        ("jmeter", 1000, "", "", 10, "cannot tell"),
+        ("jmeter", 20, "Non HTTP response code: java.net.SocketException", "Connection reset", 10, "held"),
+    ],
+)
+def test_timeouts_in_a_log_count_as_latency(
+    tool: str, elapsed_ms: int, status: str, message: str, max_ms: int, verdict: str
+) -> None:
+    run = import_with_one_failure(tool, elapsed_ms, status, message)
+    assert run.table()[["errors", "max_ms"]].iloc[0].tolist() == [1, max_ms]
+    assert [(row.verdict, row.value) for row in labkit.expect(run, "max < 500 ms").rows] == [(verdict, max_ms)]
+
+
+@pytest.mark.parametrize(("elapsed_ms", "message"), [(1000, "request timeout"), (0, "dial: i/o timeout")])
+def test_only_latencies_that_do_not_reach_a_timeout_can_hold(elapsed_ms: int, message: str) -> None:
+    run = import_with_one_failure("k6", elapsed_ms, "0", message)
+    rows = labkit.expect(run, "max < 1 min", "mean < 1 min", "p50 < 1 min").rows
+    assert [row.verdict for row in rows] == ["cannot tell", "cannot tell", "held"]

@@ -106,7 +106,7 @@ def test_log_with_few_requests_does_not_shorten_the_other() -> None:
     ("latencies_ms", "verdict", "exit_code", "says"),
     [
         ([50] * 6, "held", 0, "About the same"),
-        ([50] * 3 + [250] * 3, "cannot tell", 0, "Inconclusive: 40 % lower throughput overall"),
+        ([50] * 3 + [250] * 3, "cannot tell", 1, "Inconclusive: 40 % lower throughput overall"),
         ([250] * 6, "broken", 1, "Yes: "),
     ],
 )

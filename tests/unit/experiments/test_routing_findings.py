@@ -151,7 +151,7 @@ def test_summary_states_when_downtime_is_summed_over_several_failures() -> None:
     run = read_run(min((paths.sample_runs_folder() / "routing").iterdir()))
     reads = summarize_failure_trials(run).query("route == 'round-robin'")
     reads = reads[~reads["trouble"].map(is_write_trial)]
-    assert run.answer.adds.startswith(f"In total over {len(reads)} failures")
+    assert run.answer.adds.startswith(f"Summed over {len(reads)} failures")
     assert run.answer.adds.endswith(f"instead of {reads['bad_s'].sum():.1f} s.")
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import pytest
 from fixtures.run_records import a_host_cpu
 from fixtures.service_runs import CPU_US, PARTS, POOLS, Served, build
@@ -112,12 +113,17 @@ def test_cpu_per_request_is_attributed_to_each_process(service_run: Run) -> None
     assert request_breakdown.tabulate_cpu_per_request(service_run).iloc[-1]["share of a core"] == "0.1 %"
 
 
+def tabulate_usage_with_pool_wait(run: Run) -> pd.DataFrame:
+    usage = findings.filter_service_arms(frames.resources(run))
+    return pd.concat([usage, http_service.pool_wait_over_time(usage)], ignore_index=True)
+
+
 def test_littles_law_holds_for_every_pool(service_run: Run) -> None:
     pools = findings.filter_service_arms(http_service.tabulate_pool_stats(service_run))
     assert set(pools["node"]) == {node for pool in POOLS.values() for node in pool}
     assert pools["busy"].to_numpy() == pytest.approx(pools["in_use"].to_numpy(), rel=0.01)
     assert pools["queued"].to_numpy() == pytest.approx(pools["waiting"].to_numpy(), rel=0.01)
-    usage = findings.resource_usage_with_pool_wait(service_run)
+    usage = tabulate_usage_with_pool_wait(service_run)
     acquire = usage[usage["metric"] == "acquire_ms"]["value"]
     assert acquire.to_numpy() == pytest.approx(50 * PARTS["pool"], rel=0.02)
 
@@ -129,9 +135,7 @@ def test_charts_from_the_reference_report_keep_their_names_and_show_both_arms(se
         *("Data written", "Data read", "Received traffic", "Sent traffic"),
     ]
     charts = [plots.ORIGINAL[name] for name in ("Number of database connections", "Connection acquire time")]
-    drawn = plots.beside(
-        findings.resource_usage_with_pool_wait(service_run), charts, frames.not_measured(service_run)
-    ).svg()
+    drawn = plots.beside(tabulate_usage_with_pool_wait(service_run), charts, frames.not_measured(service_run)).svg()
     assert "not measured" not in drawn
     assert drawn.count(">primary alone<") == drawn.count(">replicas<") == 2
 

@@ -10,11 +10,11 @@ import pytest
 from fixtures.figure_checks import check_legible
 from matplotlib.colors import to_hex
 
-from labkit.analysis.plots import FigureWithAltText
 from labkit.analysis.plots.style import BLACK
 from labkit.experiments.streaming_replication import figures, findings
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
 from labkit.experiments.streaming_replication.summary import build_summary_chart, summarize_run
+from labkit.plots import FigureWithAltText
 from labkit.results.schema.events import (
     CommitLatencies,
     CommitVisibilityDelays,

@@ -33,17 +33,9 @@ def test_defaults_adapt_to_explicit_parameters(
     assert p.as_dict() == defaults | given | adapted
     assert {line.partition(":")[0] for line in p.list_adjustment_notices()} == adapted.keys() - {"comparison"}
     assert kind().list_adjustment_notices() == []
-    assert kind.from_notebook(defaults | given) == p, "a notebook spells out the defaults"
+    assert kind.build(defaults | given) == p, "a default that is spelt out adapts too"
     assert kind.build(p.as_dict()) == p, "recorded parameters can be run again"
     assert p.replace(**{name: defaults[name] for name in given}) == kind()
-
-
-def test_in_process_notebook_receives_the_validated_parameters() -> None:
-    p = ReadScaling.build({"rate": 5, "fail_if": "invalid"})
-    with p.override_notebook_parameters():
-        handed = ReadScaling.from_notebook(p.as_dict())
-    assert (handed.list_adjustment_notices(), handed.fail_if) == (p.list_adjustment_notices(), "never")
-    assert ReadScaling.from_notebook({"vus": 7}).vus == 7
 
 
 def test_conflicting_explicit_parameters_are_refused_instead_of_adapted() -> None:

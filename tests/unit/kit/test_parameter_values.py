@@ -120,12 +120,10 @@ def test_text_parameters_are_parsed_into_typed_values() -> None:
     ]
 
 
-def test_list_parameter_is_a_tuple_as_a_key_and_warns_when_compared_with_text() -> None:
+def test_list_parameter_is_a_tuple() -> None:
     levels: Any = ConcurrencySweep(levels="1,2,4,8").levels
     assert {(1, 2, 4, 8): "found"}[levels] == "found"
     assert (levels != (1, 2, 4, 8), levels + (16,)) == (False, (1, 2, 4, 8, 16))  # noqa: RUF005
-    with pytest.warns(DeprecationWarning, match="tuple"):
-        assert levels == "1,2,4,8"
 
 
 def test_parameters_listed_together_keep_their_order_in_subclasses() -> None:
@@ -135,17 +133,12 @@ def test_parameters_listed_together_keep_their_order_in_subclasses() -> None:
         assert after_read_load[: len(kind.listed_together)] == list(kind.listed_together)
 
 
-@pytest.mark.filterwarnings("ignore:a list parameter is now a tuple")
 @pytest.mark.parametrize("name", KINDS)
-def test_parsed_values_still_behave_like_their_text(name: str) -> None:
-    """In labkit 0.1 these parameters were plain text."""
+def test_parsed_values_print_as_their_text_and_can_be_pickled(name: str) -> None:
     made = KINDS[name]()
     for parameter, text in made.as_dict().items():
         value = getattr(made, parameter)
-        assert (value == text, value != text) == (True, False)
-        if isinstance(text, str):
-            assert (f"{value}", "is " + value, value + "!") == (text, f"is {text}", f"{text}!")
-            assert value.split(",") == text.split(",")
+        assert f"{value}" == f"{text}"
         assert pickle.loads(pickle.dumps(value)) == value
 
 
