@@ -30,11 +30,6 @@ WORKERS ?= $(shell workers=$$(($$(getconf _NPROCESSORS_ONLN) + 2)); echo $$((wor
 PYTEST   = $(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --max-worker-restart 0
 QUICK    = quick and not long and not needs
 
-# For compatibility with earlier releases: PARTS=alone, the timing tests, now runs `make bench-speed`.
-PARTS ?= together
-ALONE    = $(if $(filter alone,$(PARTS)),bench-speed)
-TOGETHER = $(if $(filter together,$(PARTS)),$(PYTEST),@true)
-
 # The tests of `make test-more` and `make coverage`, as arguments of pytest; empty means all tests.
 TESTS ?=
 
@@ -61,7 +56,15 @@ PAPERMILL  = $(VENV_PATH) $(BIN)/papermill
 # Python finds its virtual environment only if BIN is not a link, so resolve it.
 HOMEWORK_STEP = $(VENV_PATH) "$$(CDPATH= cd $(BIN) && pwd -P)/python" -P -m labkit.cli._make_homework
 PAPERMILL_OVERRIDES = $(filter-out file,$(origin PAPERMILL) $(origin LAB_PARAMS) $(origin COMMON_LAB_PARAMS))
-RUN_LAB = $(if $(PAPERMILL_OVERRIDES),$(PAPERMILL),$(HOMEWORK_STEP) run)
+# RUN_LAB takes a lab, its output and its options. It goes on after an invalid run; HAND_IN fails once the report is written.
+ifeq ($(PAPERMILL_OVERRIDES),)
+RUN_LAB = $(HOMEWORK_STEP) run $(1) $(2) $(3)
+else
+define RUN_LAB
+rm -f $(2)
+$(PAPERMILL) $(1) $(2) $(3) || $(HOMEWORK_STEP) allow-invalid $(2)
+endef
+endif
 # The path that `labkit hand-in` prints comes last, below the findings.
 HAND_IN = $(BIN)/labkit hand-in $(1) -o "$(abspath $(2))" >/dev/null && $(HOMEWORK_STEP) findings $(1) -o "$(abspath $(2))"
 
@@ -96,9 +99,9 @@ help:
 	@echo "make bench-speed   check labkit's limits on speed, CPU and memory; needs a quiet machine"
 	@echo "make sample NAME=failover   record a small run for data/sample; docs/run_format.md lists them"
 	@echo "make example-report   run labs 1, 2 and 4, and replace their hand-ins in docs/; needs Docker and a quiet machine"
-	@echo "make release NAME=0.4.0   record a release's public interface, labs and sample files for the compatibility tests   (COMMIT=HEAD)"
+	@echo "make release NAME=0.4.0   record a release's stored data, interface and labs for the compatibility tests   (COMMIT=HEAD)"
 	@echo "make evidence   record the measurements that the manual quotes; takes over an hour, and can be interrupted   (STEPS='envoy matrix': only these)"
-	@echo "make clean    stop the clusters, delete them, .venv and caches; runs in data/runs stay"
+	@echo "make clean    stop the clusters in data/clusters, delete them, .venv and caches; runs in data/runs stay"
 
 report: install
 	$(BIN)/labkit run read-scaling -f configs/experiments/report.yaml $(PARAMS)
@@ -111,14 +114,14 @@ docker-report: install
 homework: install
 	@mkdir -p build
 	@rm -f build/homework.html
-	@$(RUN_LAB) notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb $(LAB_PARAMS)
-	@$(RUN_LAB) notebooks/labs/2_quorum_and_failover.ipynb build/lab2.ipynb $(COMMON_LAB_PARAMS)
+	@$(call RUN_LAB,notebooks/labs/1_read_replicas.ipynb,build/lab1.ipynb,$(LAB_PARAMS))
+	@$(call RUN_LAB,notebooks/labs/2_quorum_and_failover.ipynb,build/lab2.ipynb,$(COMMON_LAB_PARAMS))
 	@$(call HAND_IN,build/lab1.ipynb build/lab2.ipynb,build/homework.html)
 
 notebook-report: install
 	@mkdir -p build
 	@rm -f build/lab1.html
-	@$(RUN_LAB) notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb $(LAB_PARAMS)
+	@$(call RUN_LAB,notebooks/labs/1_read_replicas.ipynb,build/lab1.ipynb,$(LAB_PARAMS))
 	@$(call HAND_IN,build/lab1.ipynb,build/lab1.html)
 
 lab: install
@@ -131,12 +134,12 @@ unit: install-dev
 	$(PYTEST) -q -m 'not long and not needs' tests/unit tests/notebooks/test_notebook_conventions.py
 
 # List the test files explicitly, so that the workers do not import all the others.
-test: install-dev $(ALONE)
-	$(TOGETHER) -m '$(QUICK)' $$(grep -rlF --include='test_*.py' mark.quick tests/cluster tests/notebooks | sort) tests/unit
+test: install-dev
+	$(PYTEST) -m '$(QUICK)' $$(grep -rlF --include='test_*.py' mark.quick tests/cluster tests/notebooks | sort) tests/unit
 
 # CI leaves out the tests that are marked `before_release`.
-test-more: install-dev $(ALONE)
-	$(TOGETHER) -m 'not ($(QUICK))$(if $(CI), and not before_release)' $(TESTS)
+test-more: install-dev
+	$(PYTEST) -m 'not ($(QUICK))$(if $(CI), and not before_release)' $(TESTS)
 
 test-all: install-dev
 	$(PYTEST)
@@ -207,11 +210,12 @@ release: install-dev
 	$(BIN)/python -m generate
 
 # The disk may be full, so do not repair the environment's paths: PYTHONPATH selects this folder's labkit without them.
+# An exported data folder may be shared with other clones and projects, so purge only this clone's own.
 clean: $(if $(REBUILD),$(VENV)/.installed)
 	@if [ -e $(VENV) ] && [ ! $(VENV) -ef .venv ] && [ ! -f $(VENV)/pyvenv.cfg ] || [ $(VENV) -ef . ]; then \
 	  echo "Nothing was deleted: VENV=$(VENV) is not a folder that holds only a virtual environment."; exit 2; fi
 	@$(if $(RELOCATE),$(BIN)/python -I -S -B $(RELOCATION_SCRIPT) --check $(VENV))
-	@if [ -x $(BIN)/labkit ]; then PYTHONPATH=. $(BIN)/python -B $(BIN)/labkit down --all --purge; fi
+	@if [ -x $(BIN)/labkit ]; then LABKIT_DATA=data LABKIT_CLUSTERS_FOLDER= PYTHONPATH=. $(BIN)/python -B $(BIN)/labkit down --all --purge; fi
 	@if [ -f $(VISIBLE_VENV)/.installed ] && { [ $(VENV) = .venv ] || [ $(VENV) -ef .venv ]; }; then rm -rf $(VISIBLE_VENV); fi
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
 
@@ -244,8 +248,6 @@ $(VENV)/.installed-dev: PACKAGES = .[dev,bench,distributed,patroni,site]
 # The dev and site installations include labkit itself, so they also touch .installed.
 $(VENV)/.installed $(VENV)/.installed-site $(VENV)/.installed-dev: pyproject.toml constraints.txt $(REBUILD) | $(BIN)/python $(filter $(BIN)/uv,$(UV))
 	@echo "Installing labkit and what it needs into $(VENV): about half a minute, longer on a slow network."
-	@# Version 0.2 used the distribution name `labkit`, and its files would conflict.
-	@VIRTUAL_ENV=$(VENV) $(UV) pip uninstall --quiet labkit
 	@VIRTUAL_ENV=$(VENV) $(UV) pip install --quiet -c constraints.txt -e '$(PACKAGES)'
 	@$(BIN)/python -I -S $(RELOCATION_SCRIPT) $(VENV)
 	@touch $(VENV)/.installed $@

@@ -39,7 +39,7 @@ LABS = (
 
 
 def list_lesson_notebooks() -> list[Path]:
-    """Return the paths of the shipped lesson notebooks, without the aliases kept for earlier releases."""
+    """Return the paths of the shipped lesson notebooks."""
     return [paths.notebooks_folder() / lesson for lesson in LESSONS]
 
 

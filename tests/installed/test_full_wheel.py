@@ -21,14 +21,11 @@ def own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", os.fspath(tmp_path))
 
 
-def test_wheel_includes_py_typed_and_the_copies_of_lessons_and_presets() -> None:
+def test_wheel_includes_py_typed_and_the_lessons_and_presets() -> None:
     assert paths.project_folder().name == "_project"
     assert Path(labkit.__file__).with_name("py.typed").exists()
-    notebook, preset = (
-        paths.notebooks_folder() / "failover.ipynb",
-        paths.configs_folder() / "experiments/sample/failover.yaml",
-    )
-    assert notebook.read_bytes() == (paths.notebooks_folder() / "11_failover.ipynb").read_bytes()
+    assert (paths.notebooks_folder() / "11_failover.ipynb").exists()
+    preset = paths.configs_folder() / "experiments/sample/failover.yaml"
     assert labkit.Failover.load(preset) != labkit.Failover()
 
 

@@ -19,7 +19,8 @@ from labkit.errors import BadInput, RunError
 
 SAMPLE = "422c93"
 """A failover with 10 writers."""
-CHECK = "import labkit\np = labkit.Failover.from_notebook(globals())"
+CHECK = "import labkit\np = labkit.lesson('11', globals()).p"
+READS_RECORDED_RUN = "This lesson reads a recorded run, which has its own parameters.\n"
 
 
 def test_misspelt_parameter_is_rejected_until_corrected(jupyter: Jupyter) -> None:
@@ -28,9 +29,10 @@ def test_misspelt_parameter_is_rejected_until_corrected(jupyter: Jupyter) -> Non
     assert "'writrs'" in output
     assert "mean 'writers'" in output
     assert "there are: async, " in output
-    assert jupyter("run_id = ''\nn_writers = 4\nwriters = 2 * n_writers\nmode = 'ANY 1'", CHECK) == ""
+    corrected = "run_id = ''\nn_writers = 4\nwriters = 2 * n_writers\nmode = 'ANY 1'"
+    assert jupyter(corrected, CHECK) == "This is the full version.\n"
     assert jupyter("print(p.writers)") == "8\n"
-    assert jupyter("run_id = ''\ntitle = 'mine'", CHECK).startswith("`title` is not")
+    assert "`title` is not" in jupyter("run_id = ''\ntitle = 'mine'", CHECK)
     compared = "labkit.sides_of(globals(), 'runs_a', 'runs_b')"
     assert "mean 'runs_b'" in jupyter("runs_a = runs_b = 'latest'", "# Parameters\nrun_b = 1", compared)
 
@@ -52,13 +54,13 @@ def test_parameters_that_a_recorded_run_would_ignore_are_rejected(jupyter: Jupyt
         labkit.Failover.build({"run_id": SAMPLE, "writers": 8})
     assert labkit.Failover.build({"run_id": SAMPLE, "writers": 10, "cluster": "job", "fail_if": "invalid"})
     assert labkit.Failover().replace(run_id=SAMPLE)
-    assert jupyter(f"run_id = {SAMPLE!r}\nwriters = 4", CHECK) == ""  # as the first lesson has it
+    first_lesson = CHECK.replace("'11'", "'00'")  # whose own default is 4 writers
+    assert jupyter(f"run_id = {SAMPLE!r}\nwriters = 4", first_lesson) == READS_RECORDED_RUN
     cell = f"run_id = {SAMPLE!r}\nwriters = 5"
-    assert jupyter(cell, CHECK).startswith("writers: 5 would be ignored")  # a warning: the cell sets every parameter
-    assert jupyter(f"# Parameters\nrun_id = {SAMPLE!r}", CHECK) == ""
-    assert jupyter(f"# Parameters\nrun_id = {SAMPLE!r}\nwriters = None", CHECK) == ""
+    assert jupyter(cell, CHECK).startswith(f"{READS_RECORDED_RUN}writers: 5 would be ignored")  # only a warning
+    assert jupyter(f"# Parameters\nrun_id = {SAMPLE!r}", CHECK) == READS_RECORDED_RUN
+    assert jupyter(f"# Parameters\nrun_id = {SAMPLE!r}\nwriters = None", CHECK) == READS_RECORDED_RUN
     assert "BadInput: writers: 8 would be ignored" in jupyter(f"# Parameters\nrun_id = {SAMPLE!r}\nwriters = 8", CHECK)
-    assert "would never fail" in jupyter("# Parameters\nfail_if = 'invalid'", CHECK)
 
 
 def test_interrupt_and_out_of_order_cells_get_a_short_message(jupyter: Jupyter) -> None:

@@ -14,7 +14,7 @@ from fixtures.command_line import HANG_DEADLINE_S
 from fixtures.hand_ins import render_hand_in, run_hand_in
 from fixtures.homework import BIN, PROJECT, build_make_command, run_make, shares_homework, shares_variants
 from fixtures.optional_programs import needs
-from nbformat.v4 import new_code_cell, new_notebook
+from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook
 
 from labkit.cli import _lab_engine
 from labkit.cli.jupyter_lab import populate_work_folder
@@ -64,13 +64,37 @@ def test_output_ends_with_both_findings_and_the_path(homework):
     assert not re.search(r"Executing|cell/s|papermill|TCP|newer run", output), output
 
 
+def write_lab(folder, number, last_cell):
+    (labs := folder / "notebooks/labs").mkdir(parents=True, exist_ok=True)
+    parameters = new_code_cell("vus = 1", metadata={"tags": ["parameters"]})
+    cells = [new_markdown_cell(f"# Lab {number}"), parameters, last_cell]
+    kernel = {"name": "python3", "display_name": "Python 3", "language": "python"}
+    nbformat.write(new_notebook(cells=cells, metadata={"kernelspec": kernel}), labs / outline.LABS[number - 1])
+
+
 def write_lab_1(folder, code):
     """Write a lab 1 without servers, and return the variables with which make runs it."""
-    (labs := folder / "notebooks/labs").mkdir(parents=True)
-    cells = [new_code_cell("vus = 1", metadata={"tags": ["parameters"]}), new_code_cell(code)]
-    kernel = {"name": "python3", "display_name": "Python 3", "language": "python"}
-    nbformat.write(new_notebook(cells=cells, metadata={"kernelspec": kernel}), labs / outline.LABS[0])
+    write_lab(folder, 1, new_code_cell(code))
     return ["notebook-report", f"BIN={BIN}", "VUS=7"]
+
+
+@pytest.mark.parametrize("variables", [[], ["COMMON_LAB_PARAMS=--no-progress-bar"]], ids=["labkit", "papermill"])
+def test_invalid_run_fails_make_only_after_lab_2_and_the_report(tmp_path, variables):
+    verdict = "import labkit\nraise labkit.RunInvalid('too many errors')"
+    write_lab(tmp_path, 1, new_code_cell(verdict, metadata={"tags": ["instructions"]}))
+    write_lab(tmp_path, 2, new_code_cell("print(6 * 7, 'rows')"))
+    output = run_make(tmp_path, "homework", f"BIN={BIN}", *variables, exit_code=2)
+    assert re.search(r"hand-in .*\nerror: build/lab1.ipynb: too many errors\n.*Error 1\n$", output), output
+    text = render_hand_in(tmp_path / "build/homework.html").text
+    assert "42 rows" in text
+    assert "incomplete" not in text
+
+
+def test_other_failure_of_papermills_own_engine_stops_make(tmp_path):
+    write_lab(tmp_path, 1, new_code_cell("1 / 0", metadata={"tags": ["instructions"]}))
+    write_lab(tmp_path, 2, new_code_cell("pass"))
+    run_make(tmp_path, "homework", f"BIN={BIN}", "COMMON_LAB_PARAMS=--no-progress-bar", exit_code=2)
+    assert [file.name for file in (tmp_path / "build").iterdir()] == ["lab1.ipynb"]
 
 
 def test_failed_cell_is_shown_and_the_kernel_was_private(tmp_path, monkeypatch):

@@ -86,7 +86,7 @@ def is_on_screen(selector: str, text: str) -> str:
 def test_lab_shows_errors_explains_its_deleted_cluster_and_links_to_sections(browser: Browser, tmp_path: Path) -> None:
     sources = (
         "import labkit\ncluster_name = 'in-jupyterlab'\n1 / (len(In) - 2)",  # fails only the first time
-        "job = labkit.start_lab(5)\ncluster = labkit.up(cluster_name, replicas=0)",
+        "job = labkit.start_lab(5, revision=1)\ncluster = labkit.up(cluster_name, replicas=0)",
         "labkit.load_test(cluster, 'SELECT 1', vus=1, duration_s=0.5);",
         "labkit.down(cluster_name, purge=True)\njob.finish()",
     )

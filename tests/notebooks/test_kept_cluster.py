@@ -1,7 +1,8 @@
-"""`job.clean_up()`: in JupyterLab, a lab's cluster stays after its last cell, until the kernel ends."""
+"""Servers and the end of an interactive kernel: a lab's cluster stays until then, and any other outlives it."""
 
 import contextlib
 import os
+import signal
 
 import nbformat
 import psutil
@@ -15,8 +16,10 @@ from jupyter_client.manager import KernelManager
 import labkit
 from labkit._internal import files
 from labkit.clusters import providers, reservation
+from labkit.clusters.system import processes
 from labkit.clusters.waiting import wait_until
 from labkit.course import outline
+from labkit.course.labs.own_stack import example_stack
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
 
@@ -32,6 +35,11 @@ QUERY = "print(cluster.primary().sql('SELECT 42 AS n')['n'][0])"
 KEPT = f"Cluster {NAME} stays for your own queries, and is deleted when this kernel ends.\n"
 
 
+def read_parameters(lab):
+    cells = nbformat.read(outline.list_lab_notebooks()[lab - 1], as_version=4).cells
+    return next(cell.source for cell in cells if "parameters" in cell.metadata.get("tags", ()))
+
+
 class Kernel:
     """A kernel with lab 3's parameters. Its requests allow stdin, as JupyterLab's do and papermill's do not."""
 
@@ -43,9 +51,7 @@ class Kernel:
         self.client = self.manager.client()
         self.client.start_channels()
         self.client.wait_for_ready(HANG_DEADLINE_S)
-        cells = nbformat.read(outline.list_lab_notebooks()[2], as_version=4).cells
-        parameters = next(cell.source for cell in cells if "parameters" in cell.metadata.get("tags", ()))
-        self.run(f"{cheap_logins.build_prelude()}{parameters}\ncluster_name, provider = {NAME!r}, {provider!r}")
+        self.run(f"{cheap_logins.build_prelude()}{read_parameters(3)}\ncluster_name, provider = {NAME!r}, {provider!r}")
 
     def run(self, code, expected="ok"):
         """Execute a cell, and return its printed text and its error."""
@@ -60,8 +66,12 @@ class Kernel:
         assert reply["content"]["status"] == expected, text
         return text
 
-    def list_guards(self):
-        return filter_by_command(self.process.children(), reservation.PURGE_KEPT)
+    def list_guards(self, action=reservation.PURGE_KEPT):
+        return filter_by_command(self.process.children(), action)
+
+    def signal_descendants(self, number):
+        """Send a signal as VS Code's Interrupt and Restart do, but not to the kernel itself."""
+        processes.signal_all(self.process.children(recursive=True), number)
 
 
 @pytest.fixture
@@ -87,8 +97,8 @@ def find_server():
     return psutil.Process(providers.get_provider("embedded").find(NAME).primary().control.pid())
 
 
-def wait_for_exit(*processes):
-    wait_until(lambda: all(map(is_gone, processes)), HANG_DEADLINE_S, f"{processes} to exit")
+def wait_for_exit(*awaited):
+    wait_until(lambda: all(map(is_gone, awaited)), HANG_DEADLINE_S, f"{awaited} to exit")
 
 
 def assert_nothing_is_left(provider="embedded"):
@@ -114,12 +124,13 @@ def test_cluster_serves_after_the_last_cell_until_the_kernel_is_killed(start_ker
     assert "has deleted" not in kernel.run("cluster.node('pg9')", expected="error")
 
     assert "killed" not in invoke("status", "--name", NAME).output
-    assert invoke("up", "--name", NAME, "--replicas", "0").exit_code == 0
+    reservation.mark_as_user_owned("embedded", NAME)  # as `labkit psql` does
     assert kernel.list_guards() == [first_guard]
 
     kernel.run(START)  # Run All again
     assert kernel.list_guards() == []
     assert kernel.run(LAST) == KEPT
+    assert kernel.list_guards(reservation.STOP_KEPT) == []
     (killed_guard,) = kernel.list_guards()
     killed_guard.kill()
     wait_for_exit(killed_guard)
@@ -127,7 +138,6 @@ def test_cluster_serves_after_the_last_cell_until_the_kernel_is_killed(start_ker
     (guard,) = kernel.list_guards()
 
     kernel.run("assert labkit.load_test(cluster, 'SELECT 1', vus=1, duration_s=0.5).state == 'complete'")
-    assert invoke("up", "--name", NAME, "--replicas", "0").exit_code == 0
     fork = "import os, time\nif not (child := os.fork()):\n    time.sleep(900)\n    os._exit(0)"
     kernel.run(fork)
     child, server = psutil.Process(int(kernel.run("print(child)"))), find_server()
@@ -144,10 +154,12 @@ def test_old_guard_and_old_last_cell_spare_the_servers_of_the_next_job(start_ker
     first, second, batch = start_kernel(), start_kernel(), start_kernel(is_interactive=False)
     first.run(START + LAST)
     second.run(START)
+    text = first.run(QUERY, expected="error")
+    assert "Another job has taken over" in text
+    assert "labkit.start_lab" in text
     assert "left as it is" in first.run(LAST)
     assert second.run(LAST) == KEPT
     assert "left as it is" in first.run(LAST)
-    assert first.list_guards() == []
 
     (guard,) = second.list_guards()
     batch.run(START)
@@ -216,7 +228,6 @@ job.finish()
     kernel.run(START + LAST)
     kernel.run(START)  # a second Run All that does not reach its last cell
     assert kernel.list_guards() == []
-    assert not reservation.read_run_id_marker("embedded", NAME, "kept")
 
     assert kernel.run(LAST) == KEPT
     (guard,) = kernel.list_guards()
@@ -227,6 +238,131 @@ job.finish()
     wait_for_exit(guard)
     assert cluster_exists()
     assert not is_gone(server)
+
+
+def test_cluster_under_load_outlasts_the_next_lab_and_its_kernel(start_kernel):
+    first, second = start_kernel(), start_kernel()
+    first.run(START + LAST)
+    (guard,), server = first.list_guards(), find_server()
+    with labkit.background_load(providers.get_provider("embedded").find(NAME), "SELECT 1", rate=20) as load:
+        for kernel in (first, second):
+            assert "a load is running" in kernel.run(START, expected="error")
+        first.process.kill()
+        guard_lock = providers.get_provider("embedded").declaration.root() / f".{NAME}.guard.lock"
+        wait_until(lambda: guard_lock.read_text().strip() == str(guard.pid), HANG_DEADLINE_S, "the guard to try")
+        wait_until(lambda: not files.is_locked(guard_lock), HANG_DEADLINE_S, "the guard to step back")
+        assert not is_gone(server)
+    assert load.run.state == "complete"
+    wait_for_exit(guard, server)
+    assert_nothing_is_left()
+
+
+def test_cluster_that_up_has_claimed_outlasts_the_next_lab_and_its_kernel(start_kernel):
+    kernel = start_kernel()
+    kernel.run(START + LAST)
+    kernel.run("from labkit.course.labs import lab_reservation\nlab_reservation.has_default_name = lambda p: True")
+    server = find_server()
+    assert "outlives the lab's kernel" in invoke("up", "--name", NAME, "--replicas", "0").output
+    assert "may hold data of yours" in kernel.run(START, expected="error")
+    assert not is_gone(server)
+
+    assert invoke("down", "--name", NAME, "--purge").exit_code == 0  # as the refusal advises
+    kernel.run(START + LAST)
+    (guard,), server = kernel.list_guards(), find_server()
+    assert invoke("up", "--name", NAME, "--replicas", "0").exit_code == 0
+    kernel.process.kill()
+    wait_for_exit(guard)
+    assert not is_gone(server)
+    assert f"cluster {NAME} still runs; `labkit down --name {NAME}`" in invoke("down").stdout
+
+
+def test_servers_of_an_unfinished_lab_stop_with_its_kernel_and_keep_their_data(start_kernel):
+    kernel = start_kernel()
+    kernel.run(START + "1 / 0", expected="error")
+    (guard,), server = kernel.list_guards(reservation.STOP_KEPT), find_server()
+    kernel.signal_descendants(signal.SIGTERM)
+    kernel.process.terminate()
+    wait_for_exit(guard, server)
+    assert cluster_exists()
+    assert NAME not in invoke("down").stdout
+
+    kernel = start_kernel()
+    kernel.run(START + "labkit.down(cluster_name, purge=True)\njob.finish()")
+    assert kernel.list_guards(reservation.STOP_KEPT) == []
+    assert_nothing_is_left()
+
+
+def test_servers_and_agents_survive_the_signals_of_vs_code_but_a_temporary_cluster_ends(start_kernel):
+    kernel = start_kernel()
+    kernel.run("import contextlib, labkit\nfrom labkit.clusters.system import processes")
+
+    def list_launched():
+        return {psutil.Process(int(pid)) for pid in kernel.run("print(*processes.list_launched_orphans())").split()}
+
+    kernel.run("cluster = labkit.up(cluster_name, replicas=1, manager='labkit')")
+    lasting = list_launched()
+    kernel.run("(stack := contextlib.ExitStack()).enter_context(labkit.cluster(replicas=0))")
+    temporary = list_launched() - lasting
+    assert find_server() in lasting
+    assert filter_by_command(lasting, "labkit.ha"), "the manager's agent"
+    assert filter_by_command(temporary, "postgres")
+    (guard,) = kernel.list_guards("labkit-guard")
+
+    kernel.signal_descendants(signal.SIGINT)
+    assert kernel.run(QUERY) == "42\n"
+    kernel.signal_descendants(signal.SIGTERM)
+    kernel.process.terminate()
+    wait_for_exit(guard, *temporary)
+    assert list(filter(is_gone, lasting)) == []
+
+
+@needs("docker")
+@pytest.mark.before_release
+@pytest.mark.parametrize("last_cell", [LAST, ""], ids=["finished", "unfinished"])
+def test_old_kernel_spares_the_containers_of_another_data_folder(start_kernel, tmp_path, monkeypatch, last_cell):
+    kernel = start_kernel("docker")
+    kernel.run(START + last_cell)
+    (guard,) = kernel.list_guards("labkit-guard")
+    providers.get_provider("docker").down(NAME, purge=True)  # leaves the markers, as `docker rm` does
+    with monkeypatch.context() as patch:
+        patch.setenv("LABKIT_DATA", str(tmp_path / "other"))
+        try:
+            cluster = labkit.up(NAME, replicas=0, provider="docker")
+            kernel.process.kill()
+            wait_for_exit(guard)
+            assert cluster.nodes[0].control.running()
+        finally:
+            labkit.down(NAME, provider="docker", purge=True)
+
+
+@needs("docker")
+@pytest.mark.before_release
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_example_of_an_unfinished_lab_4_ends_with_its_kernel_unless_another_has_replaced_it(
+    start_kernel, tmp_path, monkeypatch, is_replaced
+):
+    kernel, up = start_kernel(), "up --detach db-primary"
+    kernel.run(
+        f"""{read_parameters(4)}
+import labkit
+from labkit.course.labs.own_stack.example_stack import compose_example
+cluster_name = {NAME!r}
+job = labkit.start_lab(4, revision=2)
+compose_example(cluster_name, {up!r}, USERS="50")
+"""
+    )
+    (guard,) = kernel.list_guards(reservation.STOP_KEPT)
+    with monkeypatch.context() as patch:
+        patch.setenv("LABKIT_DATA", str(tmp_path / "other"))
+        try:
+            if is_replaced:
+                example_stack.compose_example(NAME, f"{up} --force-recreate --timeout=1", USERS="50")
+            kernel.process.kill()
+            wait_for_exit(guard)
+            assert example_stack.has_containers_or_volumes(NAME) == is_replaced
+        finally:
+            example_stack.compose_example(NAME, "down --volumes --timeout=1")
+    assert not reservation.read_run_id_marker("docker", NAME, "containers")
 
 
 @needs("docker")

@@ -17,14 +17,13 @@ def read_parameter_cell(number):
     return next(cell.source for cell in cells if "parameters" in cell.metadata.get("tags", []))
 
 
-def check(number, injected, added_lines="", *, has_revision=True):
+def check(number, injected, added_lines=""):
     """Check the current lab's parameters after its parameter cell and papermill's cell, and return its variables."""
     cells = [f"{read_parameter_cell(number)}\n{added_lines}", "# Parameters\n"]
     cells[1] += "\n".join(f"{name} = {value!r}" for name, value in injected.items())
     variables = {"In": cells}
     exec("\n".join(cells), variables)
-    lab = LAB_PARAMETERS[number]
-    lab.check_variables(variables, lab.get_current_revision() if has_revision else None)
+    LAB_PARAMETERS[number].check_variables(variables)
     return variables
 
 
@@ -49,6 +48,13 @@ def test_every_parameter_of_a_lab_is_known_and_keeps_its_default(number, capsys)
         (3, "failif", "fail_if"),
         (4, "regster_path", "register_path"),
         (5, "order", "orders"),
+        (1, "proceses", "processes"),
+        (1, "hit_rate", "hit_ratio"),
+        *((1, given, "node_memory") for given in ("node_mem", "node_memory_gb", "NODE_MEMORY")),
+        *((2, given, "control") for given in ("controls", "control_group", "CONTROL")),
+        (4, "befor_url", "before_url"),
+        (4, "search_metod", "search_method"),
+        (4, "search_jsn", "search_json"),
     ],
 )
 def test_near_miss_is_refused_with_the_right_name(number, given, meant):
@@ -113,11 +119,11 @@ def test_lab_refuses_to_delete_a_cluster_of_the_user_until_that_is_removed():
     labkit.up("of-the-user", replicas=0)
     try:
         with pytest.raises(labkit.ClusterError, match="may hold data of yours"):
-            exec("labkit.start_lab(5)", variables)
+            exec("labkit.start_lab(5, revision=1)", variables)
         assert "of-the-user" in EmbeddedProvider().list_cluster_names()
     finally:
         labkit.down("of-the-user", purge=True)
-    exec("labkit.start_lab(5).finish()", variables)
+    exec("labkit.start_lab(5, revision=1).finish()", variables)
 
 
 def test_students_cell_with_a_heading_like_papermills_is_not_taken_for_it(capsys):
@@ -144,128 +150,37 @@ def test_memory_limit_that_cannot_work_is_refused(provider, limit):
     assert [problem.partition(":")[0] for problem in error.value.problems] == ["node_memory"]
 
 
-def test_tags_that_resemble_node_memory_only_warn(capsys):
-    tags = dict.fromkeys(("memory", "node_mem", "node_memory_gb", "NODE_MEMORY"), 8)
-    assert "" not in LAB_PARAMETERS[1].label_variables(check(1, tags)).values()
-    assert [line.split("`")[1] for line in capsys.readouterr().err.splitlines()] == list(tags)
-
-
-@pytest.mark.parametrize(("given", "used"), [(0, 0), ("0.5", 0.5), (1, 1), (None, 0), (2, 0), (-1, 0), ("all", 0)])
+@pytest.mark.parametrize(("given", "used"), [(0, 0), ("0.5", 0.5), (1, 1), (None, 0)])
 def test_conditions_list_the_hit_ratio_that_runs(given, used):
     lab, variables = LAB_PARAMETERS[1], check(1, {"hit_ratio": given})
     assert lab.label_variables(variables)[lab.report_labels["hit_ratio"]] == variables["hit_ratio"] == used
 
 
-def test_tags_that_resemble_control_only_warn(capsys):
-    tags = dict.fromkeys(("controls", "controller", "control_group", "CONTROL"), "a")
-    assert check(2, tags | {"control": "false"})["control"] is False
-    assert [line.split("`")[1] for line in capsys.readouterr().err.splitlines()] == list(tags)
-
-
-@pytest.mark.parametrize("has_revision", [True, False])
-@pytest.mark.parametrize("tag", ["baseline", "async", "", 0, 2, 0.5])
-def test_value_that_control_cannot_take_is_a_tag_and_the_control_runs(tag, has_revision, capsys):
-    assert check(2, {"control": tag}, has_revision=has_revision)["control"] is True
-    assert "counts as a tag" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize("has_revision", [True, False])
-@pytest.mark.parametrize(("given", "runs"), [("no", False), ("off", False), ("yes", True), (None, True)])
-def test_value_that_control_can_take_keeps_its_meaning(given, runs, has_revision, capsys):
-    assert check(2, {"control": given}, has_revision=has_revision)["control"] == runs
-    assert capsys.readouterr().err == ""
-
-
-def run_saved_copy(number, absent, injected):
-    """Return the variables of a copy of a lab that lacks the parameter `absent`, after papermill's cell."""
-    lines = [line for line in read_parameter_cell(number).splitlines() if not line.startswith(f"{absent} =")]
-    variables = {"In": ["\n".join(lines), f"# Parameters\n{injected}\ncluster_name = 'mine'"]}
-    exec("\n".join(variables["In"]), variables)
-    return variables
+@pytest.mark.parametrize(
+    ("number", "name", "value"),
+    [
+        *((1, "hit_ratio", value) for value in (80, -1, "all")),
+        *((2, "control", value) for value in ("baseline", "async", "", 0, 2, 0.5)),
+        (1, "processes", "x"),
+        *((4, name, "x") for name in ("before_url", "repeats", "allow_overload", "allow_quota", "search_method")),
+        (4, "search_json", "{}"),
+    ],
+)
+def test_impossible_value_is_refused_in_papermills_cell_and_in_the_parameter_cell(number, name, value):
+    for injected, added_line in (({name: value}, ""), ({}, f"{name} = {value!r}")):
+        with pytest.raises(labkit.BadInput) as error:
+            check(number, injected, added_line)
+        assert [problem.partition(":")[0] for problem in error.value.problems] == [name]
 
 
 @pytest.mark.parametrize(
-    ("number", "name"),
-    [
-        *((1, name) for name in ("processes", "node_memory")),
-        (2, "control"),
-        *((4, name) for name in ("repeats", "allow_overload", "allow_quota", "search_method", "search_json")),
-    ],
+    ("given", "runs"), [("false", False), ("no", False), ("off", False), ("yes", True), (None, True)]
 )
-def test_newer_parameter_is_a_tag_in_a_saved_copy_without_it(number, name, capsys):
-    variables, lab = run_saved_copy(number, name, f"{name} = 'x'\nfail_if = 'invalid'"), LAB_PARAMETERS[number]
-    assert lab.check_variables(variables).fail_if == "invalid"
-    assert capsys.readouterr().err.split("`")[1] == name
-    assert variables[name] == "x"
-    assert "x" not in [*lab.label_variables(variables).values(), *lab.select_conditions(variables).values()]
+def test_value_that_control_can_take_keeps_its_meaning(given, runs, capsys):
+    assert check(2, {"control": given})["control"] is runs
+    assert capsys.readouterr().err == ""
 
 
-def run_retyped_cell(number, name, text, *, keeps_place=True):
-    """Return the variables of a lab whose line for `name` has the right-hand side `text`, in place or at the end."""
-    lines = read_parameter_cell(number).splitlines()
-    position = next(index for index, line in enumerate(lines) if line.startswith(f"{name} ="))
-    del lines[position]
-    lines.insert(position if keeps_place else len(lines), f"{name} = {text}")
-    variables = {"In": ["\n".join(lines)]}
-    exec(variables["In"][0], variables)
-    return variables
-
-
-ADDED_LINES = [
-    (number, name, line)
-    for number, lab in LAB_PARAMETERS.items()
-    for name, line in lab.added_parameters.items()
-    if line
-]
-
-
-@pytest.mark.parametrize("keeps_place", [True, False])
-@pytest.mark.parametrize(("number", "name", "line"), ADDED_LINES)
-def test_only_the_labs_own_line_of_a_newer_parameter_can_stop_the_lab(number, name, line, keeps_place):
-    variables, lab = run_retyped_cell(number, name, "[1]", keeps_place=keeps_place), LAB_PARAMETERS[number]
-    lab.check_variables(variables)
-    assert variables[name] == [1]
-    assert [1] not in lab.label_variables(variables).values()
-
-    assert f"# {line.comment}" in read_parameter_cell(number)
-    with_labs_line = run_retyped_cell(number, name, f"[1]  # {line.comment}", keeps_place=keeps_place)
-    if name == "control":
-        assert lab.check_variables(with_labs_line).control is with_labs_line["control"] is True
-    else:
-        with pytest.raises(labkit.BadInput, match=name):
-            lab.check_variables(with_labs_line)
-
-
-@pytest.mark.parametrize("value", ["no", None, {"lost": 0}])
-def test_own_variable_control_keeps_its_value_in_a_notebook_and_in_a_script(value):
-    for variables in (run_retyped_cell(2, "control", repr(value)), {"control": value}):
-        LAB_PARAMETERS[2].check_variables(variables)
-        assert variables["control"] == value
-
-
-def test_retyped_line_is_the_labs_only_in_its_place_and_with_a_usable_value():
-    lab = LAB_PARAMETERS[1]
-    for keeps_place, shown in ((True, 2), (False, None)):
-        variables = run_retyped_cell(1, "processes", "2", keeps_place=keeps_place)
-        assert lab.label_variables(variables).get("load generators") == shown
-    assert lab.check_variables(run_retyped_cell(1, "node_memory", "'1g'")).node_memory == ""
-    with pytest.raises(labkit.BadInput, match="search_json"):
-        LAB_PARAMETERS[4].check_variables(run_retyped_cell(4, "search_json", "'{}'", keeps_place=False))
-
-
-@pytest.mark.parametrize(("name", "value"), [("search_method", "post"), ("allow_quota", "true")])
-def test_parameter_that_a_student_adds_to_a_saved_lab_4_takes_effect(name, value):
-    variables = run_saved_copy(4, name, "")
-    variables["In"][0] += f"\n{name} = {value!r}"
-    assert getattr(LAB_PARAMETERS[4].check_variables(variables | {name: value}), name) in ("post", True)
-
-
-def test_saved_copy_still_checks_fail_if():
-    with pytest.raises(labkit.BadInput, match="fail_if"):
-        LAB_PARAMETERS[1].check_variables(run_saved_copy(1, "processes", "fail_if = 'x'"))
-
-
-def test_misspelt_processes_is_refused_only_by_a_copy_that_has_the_parameter():
-    LAB_PARAMETERS[1].check_variables(run_saved_copy(1, "processes", "proceses = 2"))
-    with pytest.raises(labkit.BadInput, match="processes"):
-        check(1, {"proceses": 2})
+def test_parameter_takes_effect_whatever_the_comment_and_place_of_its_line():
+    lab, variables = LAB_PARAMETERS[1], check(1, {}, "processes = 2  # моё")
+    assert lab.label_variables(variables)["load generators"] == lab.select_conditions(variables)["processes"] == 2

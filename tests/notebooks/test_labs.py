@@ -23,6 +23,7 @@ from labkit._internal.number_formatting import format_number
 from labkit.clusters.system import local_ports
 from labkit.course import outline
 from labkit.course.labs.own_stack.discovery.backend_api import API_PARAMETERS
+from labkit.course.labs.own_stack.example_stack import example_stack_folder
 
 *_, OWN_STACK, BY_HAND = outline.list_lab_notebooks()
 
@@ -72,7 +73,6 @@ assert latency.p50_ms[25] >= 50, latency
     assert images_in_exports(executed) == 5
     report = check_hand_in(tmp_path / "out.ipynb", 5)
     assert "get-user, 4 users" in report
-    assert "has not yet flushed" in report
     if labkit.collect(tmp_path)["disturbed"].any():
         assert "Other programs" in report
 
@@ -111,7 +111,7 @@ assert [run.id for run in (*stored[0]["after"], *stored[1].values(), *stored[2].
             assert not subprocess.check_output(left)
     finally:
         down = ["docker", "compose", "--project-name", project, "down", "--volumes", "--timeout=0"]
-        subprocess.run(down, cwd=labkit.example_stack_folder(), capture_output=True, check=True)
+        subprocess.run(down, cwd=example_stack_folder(), capture_output=True, check=True)
     collected = labkit.collect(tmp_path).query("notebook == 'out.ipynb'")
     with_quota = collected.query("measure == 'requests/s' and series.str.contains('with a quota')")
     assert len(with_quota) == 2, re.findall("There is no load.*", nbformat.writes(executed))

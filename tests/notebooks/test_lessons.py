@@ -33,15 +33,8 @@ def cell(notebook: str = outline.LESSONS[1]) -> str:
     return next(each.source for each in cells if "parameters" in each.metadata.get("tags", [])) + "\n"
 
 
-def earlier_cell(notebook: str = outline.LESSONS[1]) -> str:
-    """The parameter cell of a copy that was saved from labkit 0.3."""
-    lesson = load_lesson(notebook)
-    lines = [f"{name} = {lesson.interactive_parameters()[name]!r}\n" for name in lesson.main_parameters]
-    return "".join(["quick = True  # the short version, about 35 s; False: the full one\n", *lines])
-
-
 def cell_with_every_parameter(notebook: str) -> str:
-    """The parameter cell of a copy that was saved from labkit 0.4."""
+    """Return a parameter cell to which a user has added every other parameter, with its default."""
     return "".join(f"{name} = {value!r}\n" for name, value in load_lesson(notebook).parameter_cell_values().items())
 
 
@@ -68,7 +61,7 @@ def person(jupyter: Jupyter, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 @pytest.mark.quick
 @pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
-@pytest.mark.parametrize("cell", [cell, cell_with_every_parameter, earlier_cell])
+@pytest.mark.parametrize("cell", [cell, cell_with_every_parameter])
 def test_batch_run_of_a_lesson_uses_full_size_parameters_unless_quick_is_set(
     jupyter: Jupyter, notebook: str, cell
 ) -> None:
@@ -145,7 +138,7 @@ def test_parameter_edited_in_a_notebook_applies_until_its_assignment_is_removed(
     assert lesson.live
     assert (lesson.p.users, lesson.p.vus, lesson.p.duration_s) == (5000, 200, 8)
     assert start_lesson(jupyter, cell()).p.users == 20_000
-    for edited, vus in ((cell() + "quick = False", 1000), (earlier_cell().replace("True", "False"), 200)):
+    for edited, vus in ((cell() + "quick = False", 1000), (cell() + "quick = False\nvus = 200", 200)):
         p = start_lesson(jupyter, edited).p
         assert (p.users, p.vus, p.duration_s) == (1_000_000, vus, 18)
     assert not start_lesson(jupyter, cell() + f"run_id = '{CLEAR}'").live

@@ -21,7 +21,7 @@ from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.loadgen.workloads.get_user import GetUserWorkload
 from labkit.loadgen.workloads.search_users import SearchUsersWorkload
 
-NOTEBOOKS = [*sorted(paths.notebooks_folder().glob("[0-9]*.ipynb")), paths.notebooks_folder() / "compare_runs.ipynb"]
+NOTEBOOKS = sorted(paths.notebooks_folder().glob("[0-9]*.ipynb"))
 EXPERIMENT_NOTEBOOKS = [path for path in outline.list_lesson_notebooks() if load_lesson(path.name).experiment]
 EACH_LESSON = pytest.mark.parametrize("path", outline.list_lesson_notebooks(), ids=lambda path: path.stem)
 MAX_CELL_LINES = 10

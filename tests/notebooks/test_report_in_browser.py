@@ -58,7 +58,9 @@ def test_report_summary_fits_the_first_screen_and_the_page_fits_a_phone(page: Pa
 
 
 def test_tooltip_shows_the_correct_value_before_and_after_zooming(page: Path, browser: Browser, run: Run) -> None:
-    seconds = labkit.per_second(run).query("workload == 'get-user' and arm == 'primary-only'").set_index("second")
+    seconds = (
+        labkit.frames.per_second(run).query("workload == 'get-user' and arm == 'primary-only'").set_index("second")
+    )
 
     def read(across: float) -> float:
         browser.move_mouse(browser.locate(AREA, across))

@@ -14,7 +14,7 @@ from labkit._internal.notice_records import remove_notices
 
 pytestmark = [pytest.mark.slow, needs("chromium")]
 START = """import os, time, labkit
-job = labkit.start_lab(5)
+job = labkit.start_lab(5, revision=1)
 
 def run_step(name):
     print("line\\n" * 60)

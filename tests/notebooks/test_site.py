@@ -24,8 +24,8 @@ from fixtures.optional_programs import needs
 from nbformat.v4 import new_code_cell, new_notebook, new_output
 from sphinx.search.en import SearchEnglish
 
+from labkit import frames, plots
 from labkit._internal import paths
-from labkit.analysis import frames, plots
 from labkit.analysis.report import report
 from labkit.course.site import build, gallery, notebook_cache
 from labkit.course.site.run_collection import SAMPLES_MACHINE, RunWithMachineName, UnreadableRun, collect_runs

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit.course.hand_in.worksheet import OMITTED_TAGS, read_tags
+from labkit.errors import RunInvalid
 
 # !labkit hand-in lab1.ipynb
 HAND_IN_CALL = re.compile(r"(?m)^ *(?:[!%].*|.*(?:subprocess\.|system\().*)?labkit\W{1,4}hand-in\b.*")
@@ -36,8 +37,15 @@ def find_incomplete_cells(cells: list[Any]) -> IncompleteCells:
     return IncompleteCells(failed, [number for number, cell in code.items() if number not in failed and _is_due(cell)])
 
 
+def find_invalid_run_error(cells: list[Any]) -> str:
+    """Return the message of the RunInvalid with which a lab's last cell has failed its job; "" if there is none."""
+    outputs = (output for cell in cells if read_tags(cell) & OMITTED_TAGS for output in cell.get("outputs", []))
+    return next((str(output.evalue) for output in outputs if output.get("ename") == RunInvalid.__name__), "")
+
+
 def _name_unexpected_error(cell: Any) -> str:
-    if "raises-exception" in read_tags(cell):
+    """Return the name of a cell's error. A lab that ends with RunInvalid is complete, and its warnings name the run."""
+    if "raises-exception" in read_tags(cell) or find_invalid_run_error([cell]):
         return ""
     for output in cell.outputs:
         if "ename" in output:

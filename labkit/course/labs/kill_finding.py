@@ -78,15 +78,6 @@ def judge_isolated_commits(run: Run, mode: str) -> Literal["went on", "stopped",
     return "stopped" if has_waiting_commits or had_time_to_commit else ""
 
 
-def describe_isolated_commits(run: Run, mode: str) -> str:
-    """Say in one sentence whether the primary acknowledged commits without a replica; empty if that is unknown."""
-    return {
-        "went on": "Without a replica, commits went on until the kill.",
-        "stopped": "Without a replica, commits stopped, which is the price of synchronous replication.",
-        "waited": "Without a replica, commits waited, which is the price of synchronous replication.",
-    }.get(judge_isolated_commits(run, mode), "")
-
-
 def label_kill(cluster_name: str, mode: str) -> str:
     """Return the label of lab 2's write load. It adds nothing to a series of `labkit.collect`."""
     label = f"lab 2 {mode} {zlib.crc32(cluster_name.encode()):08x}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -52,13 +53,13 @@ def start_lab(number: int, *, revision: int | None = None) -> LabJob:
 
     The parameters are the caller's global variables. While the cluster is reserved, a second execution of the lab
     fails, or waits for $LABKIT_WAIT_S seconds. If a batch job ends without `job.finish()`, the servers that it started
-    are deleted.
+    are deleted. If an interactive kernel does, they stop.
 
-    `revision` says which parameters this copy of the lab has, so leave it as it is. Copies from labkit 0.11 and earlier
-    pass none.
+    `revision` is the version of this copy of the lab, so leave it as it is.
 
-    Raises BadInput with all problems of the parameters, or if the revision needs a newer labkit. Raises ClusterError
-    if the cluster is in use, or if `cluster_name` names a cluster that no lab has created.
+    Raises BadInput with all problems of the parameters, or if the copy is too old or too new for this labkit. A copy
+    without a revision is too old. Raises ClusterError if the cluster is in use, or if `cluster_name` names a cluster
+    that no lab has created.
     """
     if number not in LAB_PARAMETERS:
         raise BadInput(f"number: there is no lab {number!r}; the labs are 1 to {len(LAB_PARAMETERS)}")
@@ -69,17 +70,20 @@ def start_lab(number: int, *, revision: int | None = None) -> LabJob:
         for callback in (explain_deleted_cluster, scroll_to_error):
             sys.modules["IPython"].get_ipython().events.register("post_run_cell", callback)
     _show_figures_inline()
-    p = LAB_PARAMETERS[number].check_variables(namespace, revision)
+    LAB_PARAMETERS[number].check_revision(revision)
+    p = LAB_PARAMETERS[number].check_variables(namespace)
     key = choose_reserved_name(p)
     if key not in RESERVATIONS and PROVIDER_DECLARATIONS[key[0]].owns_servers:
         RESERVATIONS[key] = LabReservation(number, p, *key)
-    if isinstance(p, OwnStackLab) and p.url in (None, DEFAULT_URL):
-        if not p.project and not has_default_name(p):
-            RESERVATIONS[key].move_example_to_free_port(namespace)
-        elif not p.project or "check_reads" not in namespace:  # a copy of the lab from 0.6.0 cannot find its backend
+    if key in RESERVATIONS:
+        RESERVATIONS[key].stop_servers_if_kernel_ends()
+    if isinstance(p, OwnStackLab) and not p.project and p.url in (None, DEFAULT_URL):
+        if has_default_name(p):
             namespace["url"] = DEFAULT_URL
+        else:
+            RESERVATIONS[key].move_example_to_free_port(namespace)
     kernel_page.record_cells(number, namespace)
-    return LabJob(key, p.fail_if, p.label_variables(namespace), lambda: p.copy_variables(namespace))
+    return LabJob(key, p.choose_fail_if(), p.label_variables(namespace), lambda: p.copy_variables(namespace))
 
 
 def _show_figures_inline() -> None:
@@ -193,18 +197,6 @@ class LabJob:
         """Return the label by which a later finding cites a write load in this replication mode."""
         return kill_finding.label_kill(self._key[1], mode)
 
-    def describe_kill(self, run: Run, mode: str) -> list[str]:
-        """Return sentences on the run's commits without a replica, and on the newest stored kill in the other mode.
-
-        The mode is the one that the run has recorded; `mode` applies only if it has none.
-        """
-        mode = kill_finding.read_mode(run) or mode
-        sentences = [
-            kill_finding.describe_isolated_commits(run, mode),
-            kill_finding.cite_other_mode(self._key[1], mode),
-        ]
-        return [sentence for sentence in sentences if sentence]
-
     def show_warnings(self, runs: Mapping[str, Run] | None = None) -> None:
         """Display each warning of the named `runs` once, with the runs that it concerns; nothing if there is none.
 
@@ -218,8 +210,9 @@ class LabJob:
     def clean_up(self) -> None:
         """Delete the lab's cluster with its data; in JupyterLab, only when the kernel ends. Call this before `finish`.
 
-        A kept cluster is deleted even if the kernel is killed. `labkit.down`, or a lab that starts with the same
-        `cluster_name`, cancels that deletion. Attached servers stay. Raises the errors of `labkit.down`.
+        A kept cluster is deleted even if the kernel is killed. A load on it finishes first. `labkit.up`, `labkit.down`,
+        or a lab that starts with the same `cluster_name`, cancels that deletion. Attached servers stay. Raises the
+        errors of `labkit.down`.
         """
         provider, name = self._key
         if not PROVIDER_DECLARATIONS[provider].owns_servers:
@@ -230,14 +223,29 @@ class LabJob:
             up_down.down(name, provider=provider, purge=True)
 
     def finish(self) -> None:
-        """Release the lab's cluster. Raises RunError if a run since `start_lab` meets the parameter `fail_if`."""
+        """Release the lab's cluster. Raises RunError if a run since `start_lab` meets the parameter `fail_if`.
+
+        In a papermill job, `fail_if` defaults to "invalid", or with lab 4's `allow_overload` to "never".
+        """
         if reserved := RESERVATIONS.pop(self._key, None):
             reserved.release()
         kernel_page.warn_if_outdated(repeat=False)  # labs 3 and 5 have no finding
         if self._fail_if != "never":
             for run in self._open_own_runs():
-                if run.label not in notebook_runs.LABELS_WITHOUT_VERDICT:
+                if self._can_fail_job(run):
                     catalogue.verdicts(run, self._fail_if)
+
+    def _can_fail_job(self, run: Run) -> bool:
+        """Return False for a control or a load with a CPU quota, except that "disturbed" covers all loads of lab 1."""
+        if run.label in notebook_runs.LABELS_WITHOUT_VERDICT:
+            return False
+        return self._fail_if == "disturbed" or not self._had_quota_of_lab_1(run)
+
+    def _had_quota_of_lab_1(self, run: Run) -> bool:
+        """Return whether the run's nodes were limited to `quota_cpus`. That load has no label to identify it."""
+        quota_cpus = self._read_parameters().get("quota_cpus") or 0
+        limits = [turns.node_cpus for turns in run.record.interleaved if turns.node_cpus]
+        return any(math.isclose(limit, quota_cpus, rel_tol=0.01) for limit in limits)  # Docker rounds a limit
 
     def _open_own_runs(self) -> Iterator[Run]:
         return notebook_runs.open_runs(notebook_runs.list_finished_runs()[self._earlier_runs :])

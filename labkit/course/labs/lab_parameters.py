@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Mapping, MutableMapping, Sequence
+from collections.abc import Mapping, MutableMapping
 from typing import Annotated, Any, ClassVar, Literal, Self
 from urllib.parse import urlsplit
 
-from pydantic import AfterValidator, create_model
+from pydantic import AfterValidator
 
 from labkit._internal.distribution import __version__
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS, Policy
-from labkit._internal.progress import print_notice
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import OfferedProviderName
@@ -24,7 +24,6 @@ from labkit.course.labs import memory_limit
 from labkit.course.labs.measured_metrics import can_limit_cpu
 from labkit.course.labs.own_stack.capacity import MAX_AUTO_USERS
 from labkit.course.labs.own_stack.discovery import backend_api
-from labkit.course.labs.own_stack.discovery.backend_api import ADDED_PARAMETERS
 from labkit.course.labs.own_stack.example_stack import DEFAULT_URL
 from labkit.course.labs.own_stack.lab_project import find_before_url_conflicts, find_mode_and_consent_problems
 from labkit.errors import BadInput, LabkitError
@@ -32,10 +31,13 @@ from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.http_api import http
 from labkit.kit.parameters import notebook_parameters
-from labkit.kit.parameters.base import AUTO, Parameters, param, param_with_new_default
-from labkit.kit.parameters.notebook_parameters import ParameterLine
+from labkit.kit.parameters.base import AUTO, FailIf, Parameters, param, param_with_new_default
 
 _LAB_1_REPLICAS = 2
+_GET_CURRENT_LAB = (
+    "rename this notebook, run `labkit lab . --copy-only` in the folder that contains my_notebooks/, "
+    "and move your answers into the new copy"
+)
 
 
 def _load_option(name: str, default: float, *, low: float | None = None) -> Any:
@@ -57,42 +59,32 @@ class LabParameters(Parameters):
     """The parameters that a load records unchanged, by the variable that the load's cell assigns."""
     variables_changed_by_load: ClassVar[tuple[str, ...]] = ()
     """The variables with servers whose state after the lab's load is a result of that run."""
-    revision_by_parameter: ClassVar[Mapping[str, int]] = {}
-    """Lab 2's `control` and the parameters added after 0.11.0, with the first revision of the lab that has them.
-
-    Older jobs may use such a name as a tag. So neither a similar name nor a value that the field refuses stops a job.
-    Revision 1 has all parameters that are not listed.
-    """
-    added_parameters: ClassVar[Mapping[str, ParameterLine | None]] = {}
-    """The parameters that a copy without a revision may lack. There, the name is a tag or the student's own variable.
-
-    This list and `without_spelling_check` are closed: a new parameter goes into `revision_by_parameter`.
-    None marks a parameter that takes effect once a student adds it to the parameter cell. One that takes effect even
-    without that, as `fail_if` and `openapi_path` do, does not belong here.
-    """
-    without_spelling_check: ClassVar[tuple[str, ...]] = ()
-    """The added parameters for which a similar name is only a tag in every copy, because jobs may already use it."""
+    supported_revisions: ClassVar[tuple[int, ...]] = (1,)
+    """The revisions that a copy may pass to `start_lab`: the last release's, and the current one if that differs."""
     can_resume: ClassVar[bool] = False
     """Whether the lab goes on from stored runs, perhaps days later."""
 
     cluster_name: str
 
     @classmethod
-    def get_current_revision(cls) -> int:
-        return max(cls.revision_by_parameter.values(), default=1)
+    def check_revision(cls, revision: int | None) -> None:
+        """Raise BadInput if a copy of the lab is too old or too new for this labkit."""
+        if type(revision) is int and revision in cls.supported_revisions:
+            return
+        is_outdated = revision is None or revision in range(1, min(cls.supported_revisions))
+        if is_outdated:
+            problem = f"revision: this copy of the lab is too old for labkit {__version__}"
+            raise BadInput(problem, remedy=[make_text_remedy(_GET_CURRENT_LAB)])
+        raise BadInput(
+            f"revision: labkit {__version__} does not know revision {revision!r} of this lab, and its newest is "
+            f"{max(cls.supported_revisions)}; upgrade labkit"
+        )
 
     @classmethod
-    def check_variables(cls, namespace: MutableMapping[str, Any], revision: int | None = None) -> Self:
+    def check_variables(cls, namespace: MutableMapping[str, Any]) -> Self:
         """Validate a lab's variables, and replace those that are None or of the wrong type. Raises BadInput."""
-        cls._check_revision(revision)
-        notebook_parameters.set_lab_revision(namespace, revision)
-        known = cls._list_names(namespace)
-        possible_tags = [*cls.without_spelling_check, *cls.revision_by_parameter]
-        problems = notebook_parameters.check_parameter_names(namespace, [*known, *cls.unchecked], possible_tags)
-        for name in sorted(cls.revision_by_parameter.keys() & known & namespace.keys()):
-            if reason := cls._find_tag_reason(namespace, name):
-                default = namespace[name] = cls.model_fields[name].default
-                print_notice(f"{reason}. The value counts as a tag, and `{name} = {default!r}` runs.", stderr=True)
+        known = cls._list_names()
+        problems = notebook_parameters.check_parameter_names(namespace, [*known, *cls.unchecked])
         values = cls._select_used_values({name: namespace[name] for name in known if name in namespace})
         try:
             parameters = cls.build(values)
@@ -112,34 +104,20 @@ class LabParameters(Parameters):
                 namespace[name] = int(parsed) if isinstance(parsed, float) and parsed.is_integer() else parsed
 
     @classmethod
-    def _check_revision(cls, revision: int | None) -> None:
-        if revision is None:
-            return
-        current = cls.get_current_revision()
-        if type(revision) is not int or not 1 <= revision <= current:
-            raise BadInput(
-                f"revision: labkit {__version__} does not know revision {revision!r} of this lab, and its newest is "
-                f"{current}; upgrade labkit"
-            )
-
-    @classmethod
     def label_variables(cls, namespace: Mapping[str, Any]) -> dict[str, Any]:
         """Return the values of the parameters that shape the result, by their labels in the report."""
-        names = cls._list_names(namespace)
-        used = cls._select_used_values({name: namespace[name] for name in names if name in namespace})
+        used = cls._select_used_values({name: namespace[name] for name in cls._list_names() if name in namespace})
         return {label: used[name] for name, label in cls.report_labels.items() if name in used}
 
     @classmethod
     def copy_variables(cls, namespace: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the parameters of this copy of the lab, with its revision."""
-        values = {name: namespace[name] for name in (*cls._list_names(namespace), *cls.unchecked) if name in namespace}
-        notebook_parameters.set_lab_revision(values, notebook_parameters.get_lab_revision(namespace))
-        return values
+        """Return the values of the lab's parameters, by name."""
+        return {name: namespace[name] for name in (*cls._list_names(), *cls.unchecked) if name in namespace}
 
     @classmethod
     def select_conditions(cls, namespace: Mapping[str, Any]) -> dict[str, Any]:
         """Return the parameters that shape the result, by name, without those that leave the value to labkit."""
-        names = set(cls._list_names(namespace)) & {*cls.report_labels, *cls.setup_parameters}
+        names = set(cls._list_names()) & {*cls.report_labels, *cls.setup_parameters}
         # A student's cell may have given such a name to anything, such as a DataFrame of users.
         values = {name: namespace[name] for name in names if isinstance(namespace.get(name), str | int | float)}
         automatic = {name for name in cls.accepts_auto if values.get(name) == AUTO}
@@ -147,47 +125,8 @@ class LabParameters(Parameters):
         return {name: value for name, value in used.items() if name in values and name not in automatic}
 
     @classmethod
-    def _list_names(cls, namespace: Mapping[str, Any]) -> list[str]:
-        """List the parameters of this copy of the lab."""
-        revision = notebook_parameters.get_lab_revision(namespace)
-        absent = [name for name, first in cls.revision_by_parameter.items() if first > (revision or 1)]
-        if revision is None:
-            absent += [name for name in cls.added_parameters if not cls._uses_added_parameter(namespace, name)]
-        return [row["name"] for row in cls.table() if row["name"] not in absent]
-
-    @classmethod
-    def _uses_added_parameter(cls, namespace: Mapping[str, Any], name: str) -> bool:
-        if (line := cls.added_parameters[name]) is None:
-            return notebook_parameters.is_declared_by_lab(namespace, name)
-        if notebook_parameters.has_labs_comment(namespace, name, line):
-            return True
-        # A line without that comment may be the student's own, so it must not stop the lab.
-        is_retyped = notebook_parameters.is_in_labs_place(namespace, name, line)
-        return is_retyped and not cls._find_tag_reason(namespace, name, count_conflicts=True)
-
-    @classmethod
-    def _find_tag_reason(cls, namespace: Mapping[str, Any], name: str, *, count_conflicts: bool = False) -> str | None:
-        """Return the problems that make the value of an added parameter a tag; None if the lab can use the value.
-
-        A value is a tag if its field refuses it or, with `count_conflicts`, if it conflicts with the older parameters.
-        """
-        model: type[Parameters]
-        if count_conflicts:
-            model, older = cls, cls.model_fields.keys() - {*cls.added_parameters, *cls.revision_by_parameter}
-        else:
-            field = cls.model_fields[name]
-            fields: Any = {name: (field.annotation, field)}
-            model, older = create_model(cls.__name__, __base__=Parameters, **fields), set()
-
-        def list_problems(*names: str) -> Sequence[str]:
-            try:
-                model.build({each: namespace[each] for each in names if each in namespace})
-            except BadInput as error:
-                return error.problems
-            return []
-
-        problems = list_problems(*older, name)
-        return "; ".join(problems) if len(problems) > len(list_problems(*older)) else None
+    def _list_names(cls) -> list[str]:
+        return [row["name"] for row in cls.table()]
 
     @classmethod
     def _select_used_values(cls, values: dict[str, Any]) -> dict[str, Any]:
@@ -211,13 +150,8 @@ class ReadReplicasLab(LabParameters):
         "turns_s": "seconds with that quota, before and again after",
         "node_memory": memory_limit.LABEL,
     }
-    revision_by_parameter: ClassVar = {"hit_ratio": 2}
+    supported_revisions = (2,)
     setup_parameters = ("provider", "users", "node_memory")
-    added_parameters: ClassVar = {
-        "processes": ParameterLine("connections", "load generators;"),
-        "node_memory": ParameterLine("quota_cpus", "memory limit of each server in Docker;"),
-    }
-    without_spelling_check = ("node_memory",)
     load_options: ClassVar = {
         "runs": ("users", "vus", "connections", "policy", "duration_s", "hit_ratio"),
         "limited": ("users", "vus", "policy"),
@@ -244,7 +178,7 @@ class ReadReplicasLab(LabParameters):
 
     @classmethod
     def label_variables(cls, namespace: Mapping[str, Any]) -> dict[str, Any]:
-        if "processes" in cls._list_names(namespace) and namespace.get("processes") == AUTO:
+        if namespace.get("processes") == AUTO:
             load = LoadTestOptions.build({name: namespace.get(name) for name in ("vus", "connections", "processes")})
             generators = load.limit_automatic_generators(load.connections // _LAB_1_REPLICAS).processes
             namespace = {**namespace, "processes": generators}
@@ -281,9 +215,6 @@ class _LabThatKills(LabParameters):
         return super().find_conflicts() + provider_metadata.describe_missing_capabilities(self.provider, needs)
 
 
-_CONTROL_LINE = ParameterLine("mode", "also run the other mode")
-
-
 class FailoverLab(_LabThatKills):
     passed_on_if_none = ("vus",)
     report_labels: ClassVar = {
@@ -294,8 +225,6 @@ class FailoverLab(_LabThatKills):
         "lag_s": "seconds of writing after each disconnection",
     }
     setup_parameters = ("provider", "mode")
-    revision_by_parameter: ClassVar = {"control": 1}
-    added_parameters: ClassVar = {"control": _CONTROL_LINE}
     load_options: ClassVar = {"writes": ("vus",)}
     variables_changed_by_load = ("replicas",)
 
@@ -305,13 +234,6 @@ class FailoverLab(_LabThatKills):
     vus: int = _load_option("vus", 10, low=1)
     duration_s: float = _load_option("duration_s", 5, low=0)
     lag_s: float = _load_option("duration_s", 0.5, low=0)
-
-    @classmethod
-    def _uses_added_parameter(cls, namespace: Mapping[str, Any], name: str) -> bool:
-        if isinstance(namespace.get(name), bool):
-            return super()._uses_added_parameter(namespace, name)
-        # Without the lab's comment, any other value is the user's own, such as a run, and must not be replaced.
-        return "In" in namespace and notebook_parameters.has_labs_comment(namespace, name, _CONTROL_LINE)
 
 
 class OwnExperimentLab(_LabThatKills):
@@ -356,15 +278,8 @@ class OwnStackLab(LabParameters):
         "writers": "writers (virtual users)",
         "write_s": "seconds that the lab waits after the first acknowledged write",
     }
-    revision_by_parameter: ClassVar = {"before_url": 2}
+    supported_revisions = (2,)
     setup_parameters = ("project",)
-    added_parameters: ClassVar = {
-        "repeats": ParameterLine("duration_s", "pairs of loads;"),
-        "allow_overload": None,
-        "allow_quota": None,
-        **ADDED_PARAMETERS,
-    }
-    without_spelling_check = tuple(ADDED_PARAMETERS)
     can_resume = True
 
     project: Any = None
@@ -387,11 +302,8 @@ class OwnStackLab(LabParameters):
     allow_overload: bool = False
     allow_quota: bool = False
 
-    @classmethod
-    def _uses_added_parameter(cls, namespace: Mapping[str, Any], name: str) -> bool:
-        if name in ADDED_PARAMETERS:
-            return backend_api.uses_search_parameter(namespace, name)
-        return super()._uses_added_parameter(namespace, name)
+    def choose_fail_if(self) -> FailIf:
+        return self.fail_if if self.allow_overload else super().choose_fail_if()
 
     def choose_automatic_value(self, name: str) -> int:
         del name
@@ -402,7 +314,7 @@ class OwnStackLab(LabParameters):
         if namespace.get("vus") == AUTO:
             namespace = {**namespace, "vus": "chosen by the lab; see the finding"}
         labelled = super().label_variables(namespace)
-        if "before_url" in cls._list_names(namespace) and namespace.get("before_url"):
+        if namespace.get("before_url"):
             labelled.pop(cls.report_labels["repeats"], None)
             labelled[_SECOND_BACKEND_LABEL] = True  # the address may hold a password
         return labelled
@@ -424,9 +336,11 @@ class OwnStackLab(LabParameters):
         return problems + self._find_request_problems()
 
     def _find_request_problems(self) -> list[str]:
-        of_search = (backend_api.find_search_parameter_problem(name, getattr(self, name)) for name in ADDED_PARAMETERS)
-        problems = [problem for problem in of_search if problem]
+        problems = []
+        if self.search_method is not None and str(self.search_method).upper() not in ("GET", "POST"):
+            problems.append('search_method: expected "GET" or "POST", or None to let the lab find it')
         not_dicts = {
+            "search_json": self.search_json and not isinstance(self.search_json, Mapping),
             "login_json": self.login_json is not None and not isinstance(self.login_json, Mapping),
             "search_query": self.search_query and not isinstance(self.search_query, Mapping | list | tuple),
             "register_json": isinstance(self.register_json, str) and self.register_json.lstrip().startswith("{"),

@@ -80,12 +80,6 @@ def describe_reads(
     return Finding(f"{capitalize_first(answer)}.", lines)
 
 
-def describe_comparisons(runs: NamedRuns) -> list[str]:
-    """Return the answer and the lines of `describe_reads`, without their labels."""
-    answer, lines = describe_reads(runs)
-    return [answer, *lines.values()]
-
-
 def explain_latency_changes(runs: NamedRuns) -> list[str]:
     """Split each valid run's main change of latency into the wait and the time on the connection, without advice."""
     texts = {

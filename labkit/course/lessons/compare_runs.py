@@ -19,6 +19,7 @@ from labkit.experiments import run_by_name
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.runs_to_compare import sides_of
 from labkit.kit.parameters import notebook_parameters
+from labkit.kit.parameters.base import Parameters
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.results.store import Run
 
@@ -36,15 +37,18 @@ def sides(namespace: Mapping[str, Any]) -> tuple[list[Run], list[Run]]:
     The notebook's parameters name the runs. If they name none and `quick` is true, record new runs. `quick=None` counts
     as true in an interactive notebook. Raises BadInput with all problems, and any error from finding or recording runs.
     """
-    known = [*_DEFAULT_RUNS, *_RECORDING_PARAMETERS]
+    known = [*_DEFAULT_RUNS, *_RECORDING_PARAMETERS, "fail_if"]
     given = notebook_parameters.read_parameters(namespace, known)
     values = {name: value for name, value in given.values.items() if value is not None}
     problems = [notebook_parameters.describe_unknown_parameter(name, known) for name in values if name not in known]
     if not isinstance(quick := values.get("quick", is_interactive_notebook()), bool):
         problems.append(f"quick: {quick!r} is neither True nor False")
+    try:
+        Parameters.build({"fail_if": values.get("fail_if")})  # `lesson.more()` applies it
+    except BadInput as error:
+        problems += error.problems
     run_names = {name: values.get(name, default) for name, default in _DEFAULT_RUNS.items()}
-    is_overridden = given.lists_quick_preset and not is_interactive_notebook() and "quick" not in given.injected
-    should_record = quick and run_names == _DEFAULT_RUNS and not is_overridden
+    should_record = quick and run_names == _DEFAULT_RUNS
     new_runs = []
     for name in _RECORDING_PARAMETERS[1:] if should_record else ():
         try:

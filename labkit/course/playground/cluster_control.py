@@ -24,6 +24,7 @@ from labkit.ha.temporary import factory
 from labkit.ha.temporary.cluster import TemporaryCluster
 
 SERVER_SETTINGS = {
+    "fsync": "off",
     # A shorter interval would flood the log: a replica logs each attempt to reach a dead primary, possibly for an hour.
     "wal_retrieve_retry_interval": "250ms",
     "wal_keep_size": "64MB",

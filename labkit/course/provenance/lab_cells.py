@@ -10,9 +10,9 @@ from pathlib import Path
 
 from labkit.course import outline
 
-_NUMBERED_ID = re.compile(r"cell-\d+")  # cell-07; a copy from between two releases may have any number
+_NUMBERED_ID = re.compile(r"cell-\d+")  # cell-07; `hand-in` reads executed notebooks with such ids
 RELEASED_CELLS_FILE = Path(__file__).with_name("released_cells.json")
-"""The code cells of every released lab. `make generated` writes this file."""
+"""The code cells of the last release's labs. `make generated` writes this file."""
 
 
 class LabCells:
@@ -23,24 +23,24 @@ class LabCells:
         code_cells = [cell for cell in notebook["cells"] if cell["cell_type"] == "code"]
         self._ids = {cell["id"] for cell in code_cells}
         self._current_code = {"".join(cell["source"]).strip() for cell in code_cells}
-        self._code_by_release: dict[str, set[str]] = {}
+        self._released_code: set[str] = set()
         for cell in json.loads(RELEASED_CELLS_FILE.read_text(encoding="utf-8")):
             if cell["lab"] == lab:
-                self._ids.update(cell["ids"])
-                for release in cell["releases"]:
-                    self._code_by_release.setdefault(release, set()).add(cell["code"])
+                self._ids.add(cell["id"])
+                self._released_code.add(cell["code"])
 
     def has_id(self, cell_id: str) -> bool:
         return cell_id in self._ids or bool(_NUMBERED_ID.fullmatch(cell_id))
 
     def find_original_code(self, page: Iterable[str]) -> set[str]:
-        """Return the code of the current lab's cells, and of the version that shares the most cells with `page`.
+        """Return the code of the current lab's cells, and of the last release's if `page` is a copy of that lab.
 
-        Other versions are left out, because a student's own cell may resemble a cell of theirs.
+        Otherwise the released cells are left out, because a student's own cell may resemble one of them.
         """
         on_page = {code.strip() for code in page}
-        versions = [self._current_code, *self._code_by_release.values()]
-        return self._current_code | max(versions, key=lambda version: len(version & on_page))
+        if len(self._released_code & on_page) > len(self._current_code & on_page):
+            return self._current_code | self._released_code
+        return self._current_code
 
     def find_similar_cell(self, code: str, page: Iterable[str]) -> str | None:
         """Return the code of the lab's cell that `code` equals or resembles most; None if it resembles none."""

@@ -42,7 +42,7 @@ class _Assignment:
 
 
 class Tracer:
-    """Follows the runs of a lab through its variables. Saved copies of a lab need no call of their own for this."""
+    """Follows the runs of a lab through its variables. The lab's cells need no call for this."""
 
     def __init__(self, lab: int, namespace: Mapping[str, Any]) -> None:
         self.lab, self._namespace, self._parameters = lab, namespace, LAB_PARAMETERS[lab]

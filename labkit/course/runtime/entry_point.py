@@ -18,7 +18,7 @@ def lesson(number: str, namespace: Mapping[str, Any]) -> LessonSession:
 
     Raises BadInput with all problems, including misspelt parameter names.
     """
-    is_loaded = f"{__package__}.session" in sys.modules
+    is_loaded = f"{__package__}.lesson_session" in sys.modules
     with contextlib.nullcontext() if is_loaded else show_step_in_notebook("loading the lesson", about_s=3):
         from labkit.course.runtime.lesson_session import LessonSession
         from labkit.course.runtime.lesson_spec import find_lesson_notebook, load_lesson

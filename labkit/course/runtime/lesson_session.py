@@ -33,6 +33,7 @@ from labkit.course.runtime.widget_card import build_widget_container
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.experiments import catalogue, quick_preset, run_by_name
 from labkit.kit.parameters import notebook_parameters, sensitive_parameters
+from labkit.kit.parameters.base import Parameters
 from labkit.kit.parameters.server_parameters import ServerParameters
 from labkit.results.store import Run, RunStore, read_run
 
@@ -152,6 +153,7 @@ class LessonSession:
         self._guesses = _GUESSES.setdefault(notebook, {})
         self._displayed_answers: tuple[Any, list[tuple[MeasuredAnswer, MeasuredAnswer | None]]] | None = None
         self._run: Run | None = None
+        self._compared_runs: list[Run] = []
         self._note = ""
         self.p: Any = read_parameters(self._lesson, namespace) if self._lesson.experiment else None
 
@@ -195,6 +197,7 @@ class LessonSession:
         """Show the run's chart. If the run is inconclusive, an interactive notebook adds the sample run's chart."""
         if not self._lesson.experiment:
             assert self._lesson.build_chart is not None
+            self._compared_runs = [run for group in subject for run in group]
             return self._lesson.build_chart(*subject)
         (run,) = subject
         self._run, self._note, mime_bundle = run, "", run._repr_mimebundle_()
@@ -227,14 +230,20 @@ class LessonSession:
     def more(self) -> None:
         """Show the lesson's extra tables and figures: behind buttons in an interactive notebook, otherwise all at once.
 
-        Raises RunError if the run's results meet the failure condition in the parameter `fail_if`.
+        Raises RunError if a run meets the parameter `fail_if`, which in a papermill job is "invalid" unless it is set.
         """
         # Skip the extra sections when the site is built, because `headless.execute_lesson` appends them itself.
         if not progress.is_executing_report():
             self._show_extra_sections()
+        parameters = self.p or Parameters.build({"fail_if": self._namespace.get("fail_if")})
+        if (fail_if := parameters.choose_fail_if()) != "never":
+            for run in self._list_shown_runs():
+                catalogue.verdicts(run, fail_if)
+
+    def _list_shown_runs(self) -> list[Run]:
+        """Return the lesson's run, or the runs that a lesson without an experiment compares."""
         run = self._namespace.get("run", self._run)
-        if isinstance(run, Run) and self.p is not None and self.p.fail_if != "never":
-            catalogue.verdicts(run, self.p.fail_if)
+        return [run] if self._lesson.experiment and isinstance(run, Run) else self._compared_runs
 
     def _show_extra_sections(self) -> None:
         from IPython.display import display
@@ -307,21 +316,16 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
     problems.
     """
     parameter_class = lesson.parameter_class
-    if (checked := parameter_class.get_notebook_override()) is not None:
-        return checked
     given = notebook_parameters.read_parameters(namespace, ["quick", *(row["name"] for row in parameter_class.table())])
     values = {name: value for name, value in given.values.items() if name not in given.stale}
     sensitive_parameters.reject_caller_only_parameters(values, "a notebook's parameters")
     recorded = bool(values.get("run_id") or values.get("resume"))
     interactive = progress.is_interactive_notebook() and not given.injected and not recorded
-    cell: Mapping[str, Any] = lesson.parameter_cell_values()
-    if given.lists_quick_preset:
-        preset = lesson.interactive_parameters()
-        cell = {} if interactive else {"quick": True} | {name: preset[name] for name in lesson.main_parameters}
+    cell = lesson.parameter_cell_values()
     unchanged = {name for name, value in cell.items() if values.get(name) == value} - given.injected
     values = {name: value for name, value in values.items() if name not in unchanged}
     if values.get("quick") is None:
-        values["quick"] = interactive and not given.lists_quick_preset
+        values["quick"] = interactive
     requested = quick_preset.apply_preset(parameter_class, values, lesson.short_run_parameters())
     defaults = {**lesson.defaults, **(lesson.interactive_defaults if interactive else {})}
     validated = parameter_class.model_validate(

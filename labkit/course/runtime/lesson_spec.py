@@ -92,12 +92,13 @@ class Lesson:
     def parameter_cell_values(self) -> dict[str, Scalar | None]:
         """Return the value that each parameter has in an unedited parameter cell.
 
-        All parameters are included, because copies saved from labkit 0.4 list them all.
+        All parameters are included, because a user may add any of them to the cell.
         Some parameters have different defaults in an interactive notebook and in a full-length run. Their value is
         None, which means that the default is chosen when the notebook runs.
         """
         full, interactive = self.full_run_parameters(), self.interactive_parameters()
         values = {name: value if interactive[name] == value else None for name, value in full.items()}
+        values["fail_if"] = None  # see `Parameters.choose_fail_if`
         return {"quick": None} | {name: values[name] for name in self.main_parameters} | values
 
 

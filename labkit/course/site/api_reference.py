@@ -65,10 +65,8 @@ def _format_autodoc_directive(kind: str, name: str, *options: str) -> str:
 
 
 def _iter_public_function_names(module: ModuleType) -> Iterator[str]:
-    """Yield the names of the public functions defined in a module or its submodules."""
-    for name, value in sorted(vars(module).items()) if hasattr(module, "__path__") else vars(module).items():
-        if inspect.isfunction(value) and value.__module__.startswith(module.__name__) and not name.startswith("_"):
-            yield name
+    """Iterate over the names of the functions in a module's `__all__`."""
+    return (name for name in module.__all__ if inspect.isfunction(getattr(module, name)))
 
 
 def _render_parameter_table(parameters: type[Parameters]) -> str:

@@ -506,10 +506,8 @@ def test_lab_waits_for_its_own_restart_and_announces_each_wait(servers, start, m
     monkeypatch.setattr(rejected_requests, "_NOTICE_AFTER_S", 0.5)
     monkeypatch.setattr(rejected_requests, "print_notice", notices.append)
     monkeypatch.setattr(lab_project, "saved_settings", Mock())
-    saved_copy = {"In": ['cluster_name = "lab"'], "search_method": "the tag of a job", "move_reads_back": "true"}
-    api = labkit.StackLab("mine", None, "both", allow_undo=False, example="")._find_api(
-        servers, start(backend) | saved_copy
-    )
+    lab = labkit.StackLab("mine", None, "both", allow_undo=False, example="")
+    api = lab._find_api(servers, start(backend) | {"move_reads_back": "true"})
     assert api.search_method == "GET"
     assert "60 s" in notices.pop()
     assert wait_for_backend(api.define_reads)

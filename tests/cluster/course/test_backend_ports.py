@@ -135,16 +135,15 @@ def test_clients_are_found_in_the_network_and_behind_dockers_proxy(tmp_path, sta
         assert backend_ports.list_client_urls(stack) == sorted(urls)
 
 
-@pytest.mark.parametrize(("is_saved_copy", "methods"), [(False, {"GET"}), (True, {"GET", "POST"})])
-def test_only_a_saved_copy_sends_a_login_to_an_unidentified_server(stack, monkeypatch, is_saved_copy, methods):
+def test_unidentified_server_gets_no_login(stack, monkeypatch):
     seen = set()
     with serve(lambda method, *_: seen.add(method) or (401, "")) as url:
         monkeypatch.setattr(backend_location, "DEFAULT_URL", url)
         monkeypatch.setattr(backend_location, "_STARTUP_S", 0)
         with pytest.raises(labkit.BadInput, match="set url"):
-            backend_location.locate_backend(stack, {}, USERS, guess_login=is_saved_copy)
-        assert backend_location.locate_backend(stack, {"url": url}, USERS, guess_login=False)[0]["url"] == url
-    assert seen == methods
+            backend_location.locate_backend(stack, {}, USERS)
+        assert backend_location.locate_backend(stack, {"url": url}, USERS)[0]["url"] == url
+    assert seen == {"GET"}
 
 
 @pytest.mark.parametrize("status", [200, 401, 403, 404, 500])
@@ -153,7 +152,7 @@ def test_the_status_of_every_probe_is_named(stack, monkeypatch, status):
         monkeypatch.setattr(backend_location, "DEFAULT_URL", url)
         monkeypatch.setattr(backend_location, "_STARTUP_S", 0)
         with pytest.raises(labkit.BadInput, match=f"{url} .* status {status}") as raised:
-            backend_location.locate_backend(stack, {}, USERS, guess_login=False)
+            backend_location.locate_backend(stack, {}, USERS)
     assert ("start it" in str(raised.value)) == (status in (200, 404))
 
 

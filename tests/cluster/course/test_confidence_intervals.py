@@ -117,7 +117,7 @@ def test_pools_that_exceed_max_connections_only_together_stop_the_lab(stack, poo
 @pytest.mark.quick
 def test_before_url_is_refused_with_repeats_and_on_the_example():
     with pytest.raises(labkit.BadInput) as error:
-        OwnStackLab.check_variables({"before_url": "http://127.0.0.1:8081", "repeats": 3, "project": ""}, 2)
+        OwnStackLab.check_variables({"before_url": "http://127.0.0.1:8081", "repeats": 3, "project": ""})
     assert [re.findall("`project`|repeats", problem) for problem in error.value.problems] == [
         ["`project`"],
         ["repeats"],
@@ -126,21 +126,17 @@ def test_before_url_is_refused_with_repeats_and_on_the_example():
 
 @pytest.mark.quick
 @pytest.mark.parametrize("value", ["baseline", "ftp://ann:s3cret@host", 8081, True])
-def test_before_url_that_is_no_address_is_a_tag(value, capsys):
-    variables = {"before_url": value, "repeats": 3}
-    OwnStackLab.check_variables(variables, 2)
-    notice = capsys.readouterr().err
-    assert (variables["before_url"], notice.partition(":")[0]) == (None, "before_url")
-    assert "s3cret" not in notice
+def test_before_url_that_is_no_address_is_refused_without_its_password(value):
+    with pytest.raises(labkit.BadInput, match="before_url") as error:
+        OwnStackLab.check_variables({"before_url": value, "project": "mine"})
+    assert "s3cret" not in str(error.value)
 
 
 @pytest.mark.quick
-def test_conditions_name_the_second_backend_without_its_address_and_only_in_a_copy_that_has_it():
+def test_conditions_name_the_second_backend_without_its_address():
     variables = {"before_url": "http://ann:s3cret@127.0.0.1:8081", "repeats": 1, "project": "mine"}
-    OwnStackLab.check_variables(variables, 2)
-    assert list(OwnStackLab.label_variables(variables).values()) == [True]
     OwnStackLab.check_variables(variables)
-    assert list(OwnStackLab.label_variables(variables).values()) == [1]
+    assert list(OwnStackLab.label_variables(variables).values()) == [True]
 
 
 @pytest.mark.quick

@@ -9,12 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 from fixtures.optional_programs import needs
+from fixtures.read_findings import describe_comparisons
 
 import labkit
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.observed_facts import list_run_facts
 from labkit.clusters.waiting import wait_until
-from labkit.course.labs import memory_limit, read_finding
+from labkit.course.labs import memory_limit
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 
@@ -71,7 +72,7 @@ def test_finding_gives_the_disk_reads_of_a_table_that_exceeds_the_limit(cluster)
         finally:
             stop.set()
 
-    finding = " ".join(read_finding.describe_comparisons({"reads": run}))
+    finding = " ".join(describe_comparisons({"reads": run}))
     figures = re.search(r"disk reads went from ([\d.]+) to (?:< )?([\d.]+) MiB/s", finding.replace(",", ""))
     before, after = (compute_mib_per_s(readings.result(), run, arm) for arm in arms)
     assert [float(figure) for figure in figures.groups()] == pytest.approx([before, after], abs=0.25 * before)
@@ -93,7 +94,7 @@ def test_small_limit_warns_allows_no_swap_and_its_kill_is_named(caplog):
         assert container.attrs["HostConfig"]["MemorySwap"] == 160 * 2**20
 
         caplog.clear()
-        cluster = labkit.up(name, 0, provider="docker", node_memory="160m", settings={"shared_buffers": advised})
+        cluster = labkit.up(name, 0, provider="docker", settings={"shared_buffers": advised})  # keeps the limit
         assert "shared_buffers" not in caplog.text
 
         with labkit.background_load(cluster, "SELECT pg_sleep(0.01)", vus=1) as load:

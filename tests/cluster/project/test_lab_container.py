@@ -109,6 +109,7 @@ def test_runs_and_clusters_survive_a_second_container_a_stop_a_teardown_and_a_ki
     assert "".join(output.text for output in outputs if output.name == "stdout") == "running None\n"
 
     purge = ["labkit", "down", "--provider=docker", f"--name={lab.name}", "--purge"]
+    lab.execute("sh", "configs/postgresql/passwords.sh", f"data/docker/{lab.name}/passwords")
     purge_docker_cluster(lab, lambda: lab.compose("exec", "-T", "lab", *purge))
 
     lab.compose("stop", "lab")

@@ -128,11 +128,8 @@ def test_python_examples_of_each_docs_page_run(page: Path, tmp_path: Path) -> No
 
 @pytest.mark.parametrize("function", ["cluster", "up"])
 @pytest.mark.usefixtures("empty_data_folder")
-def test_commits_wait_for_the_disk_with_the_settings_that_the_readme_advises(function):
-    readme = (manual_pages.ROOT / "README.md").read_text(encoding="utf-8")
-    (settings,) = re.findall(rf"`labkit\.{function}\(settings=(.*?)\)`", readme)
-    options = {"replicas": 0, "settings": ast.literal_eval(settings)}
-    with labkit.cluster(**options) if function == "cluster" else nullcontext(labkit.up(**options)) as cluster:
+def test_commits_wait_for_the_disk_by_default(function):
+    with labkit.cluster(replicas=0) if function == "cluster" else nullcontext(labkit.up(replicas=0)) as cluster:
         primary = cluster.primary()
         assert primary.settings(["fsync", "synchronous_commit"]) == {"fsync": "on", "synchronous_commit": "on"}
         primary.sql("CREATE TABLE commits (lsn pg_lsn)")

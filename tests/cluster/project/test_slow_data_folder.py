@@ -21,7 +21,7 @@ os.write = write
 """
 MEASURE_INSERTS = """
 import json, labkit
-with labkit.cluster(replicas=0) as cluster:
+with labkit.cluster(replicas=0, settings={"fsync": "off"}) as cluster:
     run = labkit.load_test(cluster, "insert", vus=10, duration_s=2)
 warnings = [each.phrase for each in run.answer.doubts if each.tag == "slow write log"]
 print(json.dumps([labkit.frames.saturation(run)["text"].item(), warnings, str(run.path)]))

@@ -36,13 +36,6 @@ def test_first_lesson_renders_a_recorded_run_with_different_parameters(tmp_path:
     assert drawn.run.parameters["writers"] == 10
 
 
-def test_unnumbered_notebook_names_still_resolve_to_their_lessons() -> None:
-    """`papermill notebooks/read_scaling.ipynb` still works, and compare_runs.ipynb takes runs as before."""
-    for path in paths.notebooks_folder().glob("[!0-9]*.ipynb"):
-        (lesson,) = [name for name in outline.LESSONS if name.endswith(f"_{path.name}")]
-        assert path.name == "compare_runs.ipynb" or path.read_bytes() == path.with_name(lesson).read_bytes()
-
-
 def test_glossary_links_resolve_in_jupyterlab_and_other_renderers() -> None:
     """JupyterLab keeps capitals in heading anchors and other renderers do not, so the page has both forms."""
     page = (paths.docs_folder() / "glossary.md").read_text(encoding="utf-8")

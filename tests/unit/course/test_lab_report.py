@@ -4,10 +4,11 @@ import re
 
 import pytest
 from bs4 import BeautifulSoup
+from fixtures.read_findings import describe_comparisons
 from fixtures.synthetic_runs import ARMS
 
 import labkit
-from labkit.course.labs import lab_report, read_finding, read_moves
+from labkit.course.labs import lab_report, read_moves
 from labkit.course.labs.lab_parameters import LAB_PARAMETERS
 
 pytestmark = pytest.mark.slow
@@ -24,7 +25,7 @@ def failed(make_run):
 
 def test_finding_has_the_main_reports_figures_and_omits_what_was_not_measured():
     run = labkit.open_run(IN_TURNS)
-    sentences = read_finding.describe_comparisons({"get-user": run})
+    sentences = describe_comparisons({"get-user": run})
     assert sentences[0].startswith("The reads moved to the replicas")
     assert re.search(r"from .* of a core\.", run.answer.says)[0] in sentences[1]  # without load and memory
     assert run.answer.adds in " ".join(sentences)
@@ -40,7 +41,7 @@ def test_finding_does_not_depend_on_the_order_of_the_targets(make_run):
 
 def test_invalid_run_is_named_in_the_finding_and_gives_no_result(failed):
     runs = {"<first>": failed}
-    text = lab_report.build_finding(read_finding.describe_comparisons(runs), runs).data["text/plain"]
+    text = lab_report.build_finding(describe_comparisons(runs), runs).data["text/plain"]
     assert "“<first>” is not valid" in text
     assert "%" not in text
 

@@ -3,6 +3,7 @@
 import re
 
 import pytest
+from fixtures.read_findings import describe_comparisons
 from fixtures.run_records import a_host_cpu
 from fixtures.synthetic_runs import ARMS
 
@@ -65,13 +66,13 @@ def find_sentence(runs, word):
     ],
 )
 def test_first_sentence_says_whether_reads_got_faster_on_idle_cores(make_lab, factors, verdict):
-    sentences = read_finding.describe_comparisons(make_lab(*factors, host_cpu=LAPTOP))
+    sentences = describe_comparisons(make_lab(*factors, host_cpu=LAPTOP))
     assert sentences[0] == f"The reads moved to the replicas, {verdict}."
     assert "busy core" not in " ".join(sentences)
 
 
 def test_finding_claims_no_change_without_an_interval(make_lab):
-    first, *others = read_finding.describe_comparisons(make_lab(2, rounds=2))
+    first, *others = describe_comparisons(make_lab(2, rounds=2))
     assert "unclear whether they got faster" in first
     assert not any(word in " ".join(others) for word in ("rose", "fell", "significant"))
 
@@ -85,7 +86,7 @@ def test_load_counts_as_moved_only_if_the_primarys_cpu_shows_it(make_lab, primar
         ((unknown, unknown), "unknown effect on the primary's CPU"),
     ]:
         primary_cpu.update(zip(QUERIES, percents, strict=True))
-        sentences = read_finding.describe_comparisons(runs)
+        sentences = describe_comparisons(runs)
         assert expected in sentences[0]
         assert "reads got faster" in sentences[0]
         assert not any(word in " ".join(sentences) for word in ("moved", "nan"))
@@ -94,7 +95,7 @@ def test_load_counts_as_moved_only_if_the_primarys_cpu_shows_it(make_lab, primar
 def test_verdict_leaves_out_the_query_of_an_invalid_run(make_lab):
     runs = make_lab(1.5, 1.5)
     runs["search-users"].set_status("failed")
-    sentences = read_finding.describe_comparisons(runs)
+    sentences = describe_comparisons(runs)
     assert sentences[0].endswith("and get-user got faster.")
     assert "search" not in " ".join(sentences)
     assert lab_report.build_finding(sentences, runs).data["text/plain"].startswith("The run “search-users” is not")
@@ -104,7 +105,7 @@ def test_first_sentence_names_the_generator_first_and_still_answers(make_lab):
     runs = make_lab(1, 1.5, host_cpu=LAPTOP)
     blocks = [block.with_changes(generator_idle_fraction=0.0) for block in runs["get-user"].blocks]
     runs["get-user"] = change(runs["get-user"], blocks=blocks)
-    limit, verdict = read_finding.describe_comparisons(runs)[0].split("; ")
+    limit, verdict = describe_comparisons(runs)[0].split("; ")
     assert limit == "The load generator, not PostgreSQL, probably limited get-user"
     assert "reads moved to the replicas, and search-users got faster" in verdict
 
@@ -112,8 +113,8 @@ def test_first_sentence_names_the_generator_first_and_still_answers(make_lab):
 def test_gain_with_a_quota_is_the_exception_of_a_verdict_without_one(make_lab):
     quota = [InterleavedResult(workload="get-user", node_cpus=0.25, separate=False)]
     limited = {"quota": change(make_lab(2)["get-user"], interleaved=quota)}
-    assert "except with a CPU quota" in read_finding.describe_comparisons(make_lab(1) | limited)[0]
-    assert "quota" not in read_finding.describe_comparisons(make_lab(1.5) | limited)[0]
+    assert "except with a CPU quota" in describe_comparisons(make_lab(1) | limited)[0]
+    assert "quota" not in describe_comparisons(make_lab(1.5) | limited)[0]
 
 
 def test_latency_is_given_for_each_query(make_lab):

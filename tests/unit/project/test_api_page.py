@@ -14,8 +14,8 @@ from fixtures import manual_pages
 
 import labkit
 from generate import api_page, docstrings
-from labkit.analysis import frames, plots
-from labkit.analysis.report import sentences, tables
+from labkit import frames, plots, tables
+from labkit.analysis.report import sentences
 from labkit.course import outline
 
 PAGE = manual_pages.ROOT / "docs" / "api.md"
@@ -37,7 +37,8 @@ def test_examples_call_existing_functions_with_valid_arguments() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("lab", outline.list_lab_notebooks(), ids=lambda lab: lab.stem)
-def test_everything_that_a_lab_calls_is_in_the_reference(lab) -> None:
+def test_everything_that_a_lab_calls_is_in_the_reference(lab, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(jedi.settings, "cache_directory", str(tmp_path))  # workers would read half-written files
     code = "\n".join(cell.source for cell in nbformat.read(lab, as_version=4).cells if cell.cell_type == "code")
     script = jedi.Script(code, environment=jedi.InterpreterEnvironment())
     page, patterns = PAGE.read_text(encoding="utf-8"), set()
@@ -59,7 +60,6 @@ def test_index_describes_every_public_name_once() -> None:
     index = PAGE.read_text(encoding="utf-8").partition("\n## Index\n")[2]
     listed = re.findall(r"(?m)^\| \[?`labkit\.([\w.]+)`\S* \| \w", index)  # | [`labkit.up`](#labkitup) | Start …
     public = {*labkit.__all__, "tables.side_by_side"}
-    # Not `labkit.frames`: once any test has imported that old module name, it is an alias without source code.
     for name, module in {"frames": frames, "plots": plots, "sentences": sentences, "tables": tables}.items():
         statements = ast.parse(inspect.getsource(module)).body
         defined = [each.name for each in statements if isinstance(each, ast.FunctionDef | ast.ClassDef)]

@@ -236,6 +236,13 @@ def test_users_folder_with_the_environments_name_is_kept(in_icloud):
     assert (in_icloud / "venv-labkit/pyvenv.cfg").exists()
 
 
+def test_clean_purges_only_the_clones_own_data_folder(original):
+    shutil.copy(paths.__file__, original / "labkit/_internal")
+    (original / "stub.py").write_text("from labkit._internal import paths; print('purges', paths.clusters_folder())")
+    output = run(original, "LABKIT_DATA=../shared LABKIT_CLUSTERS_FOLDER=../volume make clean")
+    assert f"purges {original}/data/clusters\n" in output
+
+
 def test_clean_writes_no_file_even_in_a_copy_in_icloud(in_icloud):
     copy = copy_clone(in_icloud)
     (copy / "stub.py").write_text("import sys; print('copy:', *sys.argv[1:])")

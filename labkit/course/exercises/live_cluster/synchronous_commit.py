@@ -207,7 +207,6 @@ SURVIVE_A_REPLICA = LiveClusterExercise(
         "the two acknowledged the last commit.",
         solution="-- On the primary:\n"
         "ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (pg2, pg3)';\n"
-        "ALTER SYSTEM SET synchronous_commit = on;\n"
         "SELECT pg_reload_conf();",
     ),
 )

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from labkit._internal import files, paths
 from labkit._internal.remedies import make_text_remedy
+from labkit.clusters import reservation
 from labkit.errors import ClusterError, ProviderUnavailable
 
 DEFAULT_URL = "http://127.0.0.1:8080"
@@ -53,12 +54,18 @@ def _require_compose() -> None:
 def has_containers_or_volumes(project: str) -> bool:
     """Return whether `docker compose down --volumes` would find anything in a project. Raises ClusterError."""
     _require_compose()
+    return any(_list_containers_and_volumes(project))
+
+
+def _list_containers_and_volumes(project: str) -> tuple[list[str], list[str]]:
+    """Return the IDs of a project's containers, and the names of its volumes. Raises ClusterError."""
     from labkit.clusters.providers.compose.project_paths import PROJECT_LABEL
     from labkit.clusters.providers.docker.engine import Engine, translate_errors
 
     api, filters = Engine().client.api, {"label": f"{PROJECT_LABEL}={project}"}
     with translate_errors():
-        return bool(api.containers(all=True, filters=filters) or api.volumes(filters=filters)["Volumes"])
+        containers, volumes = api.containers(all=True, filters=filters), api.volumes(filters=filters)["Volumes"]
+    return [container["Id"] for container in containers], [volume["Name"] for volume in volumes or ()]
 
 
 def compose_example(project: str, command: str, **variables: str) -> None:
@@ -80,6 +87,7 @@ def compose_example(project: str, command: str, **variables: str) -> None:
         compose += ["--file", "-"]
     arguments = [*compose, *command.split()]
     done = subprocess.run(arguments, input=compose_file, cwd=folder, env=environment, capture_output=True, text=True)
+    _record_containers(project)
     if done.returncode:
         other_port = make_text_remedy("choose another port with the parameter `url`, such as http://127.0.0.1:18080")
         remedies = suggest_port_remedies(done.stderr, [other_port])
@@ -88,7 +96,22 @@ def compose_example(project: str, command: str, **variables: str) -> None:
         file_volumes.remove_copies(engine, project)
 
 
-if __name__ == "__main__":  # the guard of a batch job of lab 4
-    from labkit.clusters.reservation import tear_down_clusters
+def _record_containers(project: str) -> None:
+    """Record the example's containers for the guard of a kernel, if there is one."""
+    if reservation.read_run_id_marker("docker", project, "kept") and (ids := _list_containers_and_volumes(project)[0]):
+        reservation.write_run_id_marker("docker", project, "containers", "\n".join(ids))
+    else:
+        reservation.remove_markers("docker", project, "containers")
 
-    tear_down_clusters(*sys.argv[1:], down=lambda project: compose_example(project, "down --volumes --timeout=1"))
+
+def _remove_example_of_ended_lab(project: str) -> None:
+    """Delete the example, unless another data folder's lab has replaced the recorded containers with its own."""
+    recorded = reservation.read_run_id_marker("docker", project, "containers").split()
+    is_of_batch_job = bool(reservation.read_run_id_marker("docker", project, "run"))
+    if is_of_batch_job or set(recorded) & set(_list_containers_and_volumes(project)[0]):
+        compose_example(project, "down --volumes --timeout=1")
+    reservation.remove_markers("docker", project, "containers")
+
+
+if __name__ == "__main__":  # the guard of lab 4, whose example starts afresh each time and so has no data to keep
+    reservation.run_guard_action(*sys.argv[1:], down=_remove_example_of_ended_lab)

@@ -7,14 +7,14 @@ import numpy.typing as npt
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from labkit.analysis import plots
+from labkit.analysis.plots.over_time import side_by_side
 from labkit.course.labs.acknowledged_writes import tabulate_successes
 from labkit.results.store import Run
 
 
 def plot_acknowledged_writes(run: Run, title: str) -> Figure:
     """Plot the acknowledged writes and the errors per second. A successful response without a key is an error."""
-    figure = plots.side_by_side({title: run}, ["throughput", "errors"])
+    figure = side_by_side({title: run}, ["throughput", "errors"])
     writes_axes, errors_axes = figure.axes
     middles_s = np.asarray(writes_axes.lines[0].get_xdata(), float)
     width_s, successes = 2 * middles_s[0], tabulate_successes(run)

@@ -15,11 +15,8 @@ from labkit.clusters.system import containerization, external_commands
 from labkit.course.labs.own_stack import second_backend
 from labkit.course.labs.own_stack.discovery import api_discovery, backend_ports, rejected_requests
 from labkit.course.labs.own_stack.discovery.backend_api import (
-    ADDED_PARAMETERS,
     BackendApi,
-    find_search_parameter_problem,
     mask_text,
-    uses_search_parameter,
 )
 from labkit.course.labs.own_stack.example_stack import DEFAULT_URL, compose_example
 from labkit.course.labs.own_stack.step_runs import KILL_MODES, StoredRuns, make_label, name_quota_step, name_step
@@ -119,14 +116,7 @@ class LabProject:
         startup_s = rejected_requests.RESTART_DEADLINE_S if parameters.get("move_reads_back") else 0
         earlier_urls = backend_ports.list_client_urls(stack) if startup_s and not parameters.get("url") else []
         self.move_reads_back(parameters.get("move_reads_back", ""))
-        # In a saved copy that lacks a parameter, a variable of that name only tags a job.
-        absent = dict.fromkeys(name for name in ADDED_PARAMETERS if not uses_search_parameter(parameters, name))
-        for name in absent:
-            if problem := find_search_parameter_problem(name, parameters.get(name)):
-                print_notice(f"labkit does not use the variable {problem}.", stderr=True)
-        api = api_discovery.find_api(
-            stack, {**parameters, **absent}, startup_s, guess_login=bool(absent), earlier_urls=earlier_urls
-        )
+        api = api_discovery.find_api(stack, parameters, startup_s, earlier_urls=earlier_urls)
         print_notice(str(api))
         self._found_api = api
         return api

@@ -163,11 +163,6 @@ class ReadComparison:
     def describe_latency(self) -> str:
         return self.finding.lines.get("Latency", "")
 
-    def describe_primary(self) -> str:
-        """Return the finding's line on the primary, and any table scans that cast doubt on the move."""
-        scans = [f"{capitalize_first(clause)}." for clause in self._describe_unexpected_scans()]
-        return " ".join([self.finding.lines.get("Primary", ""), *scans]).strip()
-
     def describe_method(self) -> str:
         """Say in one sentence how the loads were compared, and what weakens that comparison."""
         users = format_quantity(self.pairs[-1]["after"][self.queries[0]].parameter("vus", int), "user")

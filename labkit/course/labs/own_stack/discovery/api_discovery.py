@@ -24,13 +24,11 @@ def find_api(
     given: Mapping[str, Any],
     startup_s: float = 0,
     *,
-    guess_login: bool = True,
     earlier_urls: Sequence[str] = (),
 ) -> BackendApi:
     """Find each of API_PARAMETERS that is missing or None, and try the requests. Raises BadInput with all problems.
 
-    `startup_s` is the time that a backend gets if it has just been restarted. With `guess_login`, which saved copies
-    of the lab rely on, a server on the host's port 8080 that refuses every request gets one login.
+    `startup_s` is the time that a backend gets if it has just been restarted.
     `earlier_urls` are the ports of the primary's clients before that restart, which may have emptied their pools.
     """
     api = BackendApi(given)
@@ -40,9 +38,7 @@ def find_api(
     primary = stack.primary()
     with primary.session() as connection:
         discovery = Discovery(primary, connection, api)
-        location, discovery.routes = locate_backend(
-            stack, api.given, api.users, startup_s, guess_login=guess_login, earlier_urls=earlier_urls
-        )
+        location, discovery.routes = locate_backend(stack, api.given, api.users, startup_s, earlier_urls=earlier_urls)
         document_path = next((route.document_path for route in discovery.routes.values()), "")
         api.propose(table=discovery.table.name, openapi_path=document_path, **location)
         if api.openapi_path and not discovery.routes:

@@ -19,24 +19,13 @@ from labkit._internal.secret_masking import SECRET_HTTP_FIELD, SECRET_PARAMETERS
 from labkit.course.labs.own_stack.discovery.openapi import Encoding
 from labkit.errors import BadInput
 from labkit.kit.http_api import ApiRequest, HttpApi, http
-from labkit.kit.parameters.notebook_parameters import (
-    ParameterLine,
-    get_lab_revision,
-    has_labs_comment,
-    is_declared_by_lab,
-)
 from labkit.loadgen.http_api.templates import convert_to_json_value, format_query
 from labkit.results.key_log import find_field
 
-ADDED_PARAMETERS = {
-    "search_method": ParameterLine("search_query", '"GET" or "POST"'),
-    "search_json": ParameterLine("search_method", "the search's JSON body"),
-}
-"""The parameters that copies of the lab from labkit 0.9 and earlier lack."""
 API_PARAMETERS = (
     *("url", "table", "key_column", "users_sql", "login_url", "login_path", "login_json", "token_field"),
     *("token_header", "basic_auth", "get_path", "search_path", "search_query", "register_path", "register_json"),
-    *("key_field", "sent_key_field", "openapi_path", *ADDED_PARAMETERS),
+    *("key_field", "sent_key_field", "openapi_path", "search_method", "search_json"),
 )
 DICT_ADVICE = "expected a dict; pass one with papermill -y or -f, because -p passes text"
 SEEDED_LOGIN = {"id": None, "password": "secret"}  # None stands for the first sampled user's id
@@ -204,24 +193,3 @@ class BackendApi:
 def has_new_users_values(api: BackendApi) -> bool:
     """Return whether a read has a value of the user that the lab has registered."""
     return bool(_NEW_USER_FIELD.search(f"{api.get_path} {api.describe_search()}"))
-
-
-def find_search_parameter_problem(name: str, value: object) -> str | None:
-    """Explain why a value is invalid for one of ADDED_PARAMETERS; None if it is valid."""
-    if name == "search_method" and value is not None and str(value).upper() not in ("GET", "POST"):
-        return 'search_method: expected "GET" or "POST", or None to let the lab find it'
-    if name == "search_json" and value and not isinstance(value, Mapping):
-        return f"search_json: {DICT_ADVICE}"
-    return None
-
-
-def uses_search_parameter(namespace: Mapping[str, Any], name: str) -> bool:
-    """Return whether one of ADDED_PARAMETERS is labkit's in this copy of the lab.
-
-    A student may add it to an older copy. If its value there is none of labkit's, it is the student's own variable.
-    """
-    if get_lab_revision(namespace) or has_labs_comment(namespace, name, ADDED_PARAMETERS[name]):
-        return True
-    value = namespace.get(name)
-    is_json_text = isinstance(value, str) and value.lstrip().startswith("{")  # as from `papermill -p`
-    return is_declared_by_lab(namespace, name) and (is_json_text or not find_search_parameter_problem(name, value))

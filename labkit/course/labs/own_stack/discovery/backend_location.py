@@ -46,11 +46,10 @@ def locate_backend(
     users: pd.DataFrame,
     startup_s: float = 0,
     *,
-    guess_login: bool = True,
     earlier_urls: Sequence[str] = (),
 ) -> _Location:
     """Return the parameters `url` and `*_path`, and the documented routes. Raises BadInput."""
-    search = _BackendSearch(stack, given, users, earlier_urls, guess_login=guess_login)
+    search = _BackendSearch(stack, given, users, earlier_urls)
     with announce_long_wait("the backend to respond after move_reads_back", startup_s, _WAIT_ADVICE):
         becomes_true_within(search.poll, max(startup_s, _STARTUP_S), interval_s=1)
     if search.location is None and "url" not in given:
@@ -79,14 +78,11 @@ class _BackendSearch:
         given: Mapping[str, Any],
         users: pd.DataFrame,
         earlier_urls: Sequence[str],
-        *,
-        guess_login: bool,
     ) -> None:
         self._stack, self._given, self._users = stack, given, users
         self._earlier_urls = earlier_urls
         self._started = time.monotonic()
         self._responding: dict[str, _Location] = {}
-        self._may_guess_login = guess_login
         self.location: _Location | None = None
         self.failures: dict[str, str] = {}
         self.error_statuses: dict[str, int] = {}  # of the servers that hide which routes exist, as a global login does
@@ -114,13 +110,7 @@ class _BackendSearch:
         return self._accept(next(iter(found.values()), None))
 
     def _try_host(self) -> bool:
-        identified = self._identify(DEFAULT_URL)
-        if self._accept_if_users_match(identified) or self.try_clients():
-            return True
-        if identified or not self._may_guess_login or not (hidden := self._find_hidden_routes()):
-            return False
-        self._may_guess_login = False  # one attempt is enough
-        return self._accept_if_users_match(hidden)
+        return self._accept_if_users_match(self._identify(DEFAULT_URL)) or self.try_clients()
 
     def _accept(self, location: _Location | None) -> bool:
         self.location = location or self.location

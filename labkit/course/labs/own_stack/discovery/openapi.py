@@ -145,7 +145,7 @@ def _find_route(document: Any, role: str) -> Route | None:
     by_get = list(routes)
     # The path must name a search, because POST /users would register a user.
     by_post = (each for each in _match_routes(document, role, "post", *_USER_SEARCHES, "search") if not each.is_form)
-    # A POST search precedes all but the likeliest GET route, so that a saved lab keeps its route.
+    # A POST search precedes all but the likeliest GET route.
     searches = filter(_searches_users, itertools.chain(by_get[:1], by_post, by_get[1:]))
     return next(searches, None) or min(by_get, key=lambda each: not match_names(FIRST_NAME, each.fields), default=None)
 
