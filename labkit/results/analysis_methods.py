@@ -163,8 +163,8 @@ class AnalysisMixin:
         load1, runnable, host_cpu_percent (of all cores): float, measured on the host. runnable is too low under load.
         node_load: float, the mean number of the node's tasks that were running or waiting for a core.
 
-        In a comparison in turns, memory_bytes and connections include the idle connections of the other arms.
-        `labkit.frames.side_by_side(run)` has each arm's own.
+        In a comparison in turns, memory_bytes and connections are read once for each arm, while only that arm is
+        connected. Without that reading, as for HTTP backends, they can include the other arms' idle connections.
 
         A value that was not measured is NaN, and `labkit.frames.not_measured(run)` has the reason. The frame is empty,
         with a warning, for a run without samples. Raises RunUnreadable if a file is damaged.

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 import pandas as pd
 
-from labkit.analysis.frames import disk_write_counter, node_time_series, solo_readings
+from labkit.analysis.frames import disk_write_counter, node_time_series
 from labkit.analysis.metric_definitions import MetricDefinition
 from labkit.results.checkers.host_cpu import NON_SERVERS
 from labkit.results.store import Run
@@ -31,19 +31,14 @@ class Line(NamedTuple):
 
 
 def read_rows(run: Run, metric: MetricDefinition, *, binned: bool = False) -> pd.DataFrame:
-    """Return a run's rows for `choose_lines`: one per sample, or with `binned` one per row of `run.resources()`.
-
-    In a comparison in turns, the values of memory and connections are each arm's solo reading.
-    """
+    """Return a run's rows for `choose_lines`: one per sample, or with `binned` one per row of `run.resources()`."""
     keys = ["workload", "arm", "round", "second"]
     if metric.frame == "per_second":  # A failover trial has no columns for the wait and service times.
         return node_time_series.per_second(run).reindex(columns=[*keys, *metric.columns])
     if binned:
         wide = node_time_series.bin_samples(run).reindex(columns=[*keys, "node", *metric.columns])
-        samples = wide.melt([*keys, "node"], var_name="metric")
-    else:
-        samples = select_sample_rows(node_time_series.read_samples(run), metric.columns, metric.nodes)
-    return solo_readings.replace_shared_samples(run, metric, samples)
+        return wide.melt([*keys, "node"], var_name="metric")
+    return select_sample_rows(node_time_series.read_samples(run), metric.columns, metric.nodes)
 
 
 def choose_lines(frame: pd.DataFrame, metric: MetricDefinition, hidden: Collection[str] = ()) -> dict[str, Line]:

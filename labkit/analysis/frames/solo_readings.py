@@ -42,14 +42,30 @@ def was_measured_in_turns(run: Run, workload: str) -> bool:
     return any(block.batch is not None and block.phase != SEPARATE_TURNS for block in blocks)
 
 
-def replace_shared_samples(run: Run, metric: MetricDefinition, samples: pd.DataFrame) -> pd.DataFrame:
-    """Return a metric's rows of `resources` with the solo readings as their values, where the run has any."""
-    if not (readings := list_solo_readings(run, metric.wide)):
+def replace_shared_samples(run: Run, samples: pd.DataFrame) -> pd.DataFrame:
+    """Return rows of `resources` in which memory and connections are the solo readings, where the run has any.
+
+    A solo reading counts the connections of all states. The other arms' connections are idle, so the states that are
+    not idle keep their samples, up to the reading, and `connections_idle` is the remainder.
+    """
+    if not any(totals.solo_readings for result in run.record.interleaved for totals in result.arms.values()):
         return samples
+    memory = _look_up_readings(run, "memory_bytes", samples[samples["metric"] == "memory_bytes"])
+    total = _look_up_readings(run, "connections", samples[samples["metric"].str.startswith("connections_")])
+    states = samples.loc[total.index]
+    is_idle = states["metric"] == "connections_idle"
+    same_sample = [states[key] for key in ("workload", "arm", "node", "second")]
+    sampled_busy = states["value"].mask(is_idle, 0.0).groupby(same_sample).transform("sum")
+    busy = sampled_busy.clip(upper=total)
+    connections = (states["value"] * busy / sampled_busy).fillna(0.0).mask(is_idle, total - busy)
+    return samples.assign(value=memory.combine_first(connections).combine_first(samples["value"]))
+
+
+def _look_up_readings(run: Run, metric: str, samples: pd.DataFrame) -> pd.Series[float]:
+    """Return the solo reading for each row of `samples` that has one."""
+    readings = list_solo_readings(run, metric)
     keys = zip(samples["workload"], samples["arm"], samples["node"], strict=True)
-    solo = pd.Series([readings.get(key) for key in keys], samples.index, dtype=float)
-    solo /= len(metric.columns)  # Charts add up the metric's columns, such as the states of connections.
-    return samples.assign(value=solo.where(solo.notna() & samples["value"].notna(), samples["value"]))
+    return pd.Series([readings.get(key) for key in keys], samples.index, dtype=float).dropna()
 
 
 def describe_lines(runs: Collection[Run], metric: MetricDefinition) -> str:

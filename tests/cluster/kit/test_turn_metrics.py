@@ -29,7 +29,11 @@ def get_solo_readings(run):
 def test_each_arm_has_the_memory_and_connections_of_a_plain_load(make_each):
     cluster = make_each(replicas=1)
     options = {"vus": 24, "connections": 24, "duration_s": 0.5, "warmup_s": 0.1}
-    solo = get_solo_readings(labkit.load_test(cluster, "SELECT 1", on=TARGETS, **options))
+    solo = get_solo_readings(run := labkit.load_test(cluster, "SELECT 1", on=TARGETS, **options))
+    for row in run.resources().dropna(subset=["connections", "memory_bytes"]).itertuples():
+        assert {"connections": row.connections, "memory_bytes": row.memory_bytes} == pytest.approx(
+            solo[row.arm][row.node]
+        )
     assert [[solo[arm][node]["connections"] for node in ("pg1", "pg2")] for arm in TARGETS] == [[24, 0], [0, 24]]
     assert solo["before"]["pg1"]["memory_bytes"] > 1.25 * solo["after"]["pg1"]["memory_bytes"]
     for arm, target in TARGETS.items():

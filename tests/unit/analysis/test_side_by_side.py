@@ -87,12 +87,16 @@ def test_figures_and_intervals_are_those_of_the_runs_other_results():
     assert SHARED_NOTE in table.attrs["notes"]
 
 
-def test_table_and_charts_show_solo_readings_and_resources_keep_their_samples():
+def test_table_charts_and_resources_show_solo_readings():
     run = labkit.open_run(IN_TURNS)
     arms = run.record.interleaved[0].arms
     for arm, mib, connections in zip(list(arms), (200, 100), (16, 0), strict=True):
         readings = {"memory_bytes": mib * MIB, "connections": connections}
         arms[arm] = arms[arm].with_changes(solo_readings=dict.fromkeys(["pg1", "pg2", "pg3"], readings))
+    for arm, mib, connections in zip(arms, (200, 100), (16, 0), strict=True):
+        rows = run.resources().query("workload == 'get-user' and arm == @arm")
+        assert (set(rows.memory_bytes), set(rows.connections.round(9))) == ({mib * MIB}, {connections})
+        assert rows.active_connections.between(0, connections).all()
         for metric, expected in (("memory", mib), ("connections", connections)):
             run.plot(metric, arm=arm, ax=(ax := Figure().subplots()))
             assert set(ax.lines[0].get_ydata()) == {expected}
@@ -101,7 +105,6 @@ def test_table_and_charts_show_solo_readings_and_resources_keep_their_samples():
     assert {SOLO_NOTE, SHARED_NOTE} & set(table.attrs["notes"]) == {SOLO_NOTE}
     (memory,) = (view for view in build_overview_chart(run).views["get-user"].metrics if "Memory" in view.title)
     assert [plot.series[0].y[0] for plot in memory.rows["get-user"]] == [200, 100]
-    assert set(run.resources().query("node == 'pg1'")["connections"]) == {16}
 
 
 def test_failover_has_all_request_figures():
