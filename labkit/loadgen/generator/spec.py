@@ -150,17 +150,20 @@ class LoadSpec:
         """Return each shard's targets and arrivals.
 
         Under round-robin, a shard with 6 connections to one node and 5 to another queues all its users at the second.
-        So a queueing load gives each shard equally many connections to every node, and users in proportion to them.
-        Its throughput and latency are then those of one generator, even if n does not divide the connections.
+        So a queueing load divides each node's connections in the same way, and the users in proportion to the smallest
+        pool. Throughput and mean latency are then those of one generator, even if n does not divide the connections.
         """
-        arrivals, pools = self.arrivals, {target.connections for target in self.targets}
-        has_equal_pools = self.clients is None and len(pools) == 1 and min(pools) >= n
-        if not (has_equal_pools and isinstance(arrivals, ClosedLoop) and arrivals.fills(self.total_connections)):
+        arrivals, pools = self.arrivals, [target.connections for target in self.targets]
+        has_even_pools = self.clients is None and min(pools, default=0) >= n and max(pools) - min(pools) <= 1
+        if not (has_even_pools and isinstance(arrivals, ClosedLoop) and arrivals.fills(self.total_connections)):
             return [self._build_shard_targets(i, n) for i in range(n)], arrivals.split(n)
-        per_node = [compute_even_share(self.targets[0].connections, i, n) for i in range(n)]
+        per_node = [compute_even_share(min(pools), i, n) for i in range(n)]
         ends = [arrivals.users * end // sum(per_node) for end in itertools.accumulate(per_node, initial=0)]
         users = [end - start for start, end in itertools.pairwise(ends)]
-        targets = [tuple(replace(target, connections=count) for target in self.targets) for count in per_node]
+        targets = [
+            tuple(replace(target, connections=compute_even_share(target.connections, i, n)) for target in self.targets)
+            for i in range(n)
+        ]
         return targets, [replace(shard, users=count) for shard, count in zip(arrivals.split(n), users, strict=True)]
 
     def _build_shard_targets(self, i: int, n: int) -> tuple[Target, ...]:

@@ -109,7 +109,7 @@ def test_connections_are_split_evenly_between_shards(counts: list[int], n: int) 
         assert sum(mine) == count
         assert max(mine) - min(mine) <= 1
     assert spec.total_connections == sum(counts)
-    step = len(counts) if len(set(counts)) == 1 else 1  # equal pools stay equal within each shard
+    step = len(counts) if max(counts) - min(counts) <= 1 else 1  # even pools stay even within each shard
     assert max(part.total_connections for part in parts) - min(part.total_connections for part in parts) <= step
 
 
@@ -125,6 +125,15 @@ def test_every_shard_has_equal_pools_and_the_same_users_per_connection(nodes, us
         for part in parts:
             assert len({target.connections for target in part.targets}) == 1
             assert part.arrivals.users == pytest.approx(users / 32 * part.total_connections, abs=1)
+
+
+@pytest.mark.parametrize("n", [2, 3, 4])
+def test_shards_can_use_as_many_connections_as_the_smallest_pool_has(n):
+    targets = tuple(Target(f"pg{i}", "", count) for i, count in enumerate([11, 11, 10]))
+    spec = LoadSpec(GetUserWorkload(DatasetSpec(100)), targets, ClosedLoop(1000), 1, 0, 1, 0, Path("part.parquet"))
+    smallest_pools = [min(target.connections for target in part.targets) for part in spec.split(n)]
+    assert sum(smallest_pools) == 10
+    assert [part.arrivals.users for part in spec.split(n)] == [100 * pool for pool in smallest_pools]
 
 
 @given(total=counts, n=shards)
