@@ -12,7 +12,7 @@ import labkit
 
 @pytest.mark.usefixtures("slowed_generator")
 def test_slowed_generator_is_named(cluster):
-    run = labkit.load_test(cluster, "SELECT 1", on={"a": "primary", "b": "replicas"}, vus=64, duration_s=3)
+    run = labkit.load_test(cluster, "SELECT 1", on={"a": "primary", "b": "replicas"}, vus=64, duration_s=3, processes=1)
     assert set(labkit.frames.saturation(run)["kind"]) == {"generator"}
     assert "load generator" in describe_comparisons({"reads": run})[0]
 

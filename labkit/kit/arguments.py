@@ -25,7 +25,7 @@ from labkit.kit.http_api import ApiRequest
 from labkit.kit.measuring.capacity_checks import check_connection_counts, check_sampled_query_connections
 from labkit.kit.measuring.live_display import validate_live
 from labkit.kit.parameters import notebook_parameters
-from labkit.kit.parameters.base import param, param_with_new_default
+from labkit.kit.parameters.base import AUTO, param, param_with_new_default
 from labkit.kit.parameters.load_parameters import (
     HIT_RATIO,
     POLICY,
@@ -42,6 +42,7 @@ from labkit.loadgen.routing.arms import Arm
 from labkit.loadgen.workloads import READ_WORKLOADS
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.script_files import ScriptMix, parse_variable_definitions
+from labkit.loadgen.workloads.script.steps import SleepCommand
 from labkit.metrics.query_probe import SampledQuery
 from labkit.results import run_labels
 from labkit.results.schema import SeedingStats
@@ -65,6 +66,7 @@ Targets = NodeSelection | Mapping[str, NodeSelection]
 _ROLE_DESCRIPTIONS = {"primary": "the primary", "replica": "a replica", "subscriber": "a subscriber"}
 _NODE_GROUPS = {"primary": names.PRIMARY_ONLY, "replicas": names.REPLICAS, "all": names.ALL_NODES}
 _FOREVER_S = 1e9
+_CONNECTIONS_PER_DEFAULT_GENERATOR = 8
 
 
 class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
@@ -122,6 +124,12 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
 
     def list_generator_limits(self) -> list[int]:
         return [1] if self.workload == INSERT else super().list_generator_limits()
+
+    @property
+    def has_users_without_pauses(self) -> bool:
+        """Whether the load is a closed loop without think time, and without `\\sleep` in a script."""
+        steps = [step for script in self.script_mix.scripts for step in script.steps] if self.script_mix else []
+        return not (self.rate or self.think_s or any(isinstance(step, SleepCommand) for step in steps))
 
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts()
@@ -181,6 +189,8 @@ class ValidatedLoadTest:
     sampled_queries: Sequence[SampledQuery] = ()
     live: bool = True
     unresponsive_nodes: Collection[str] = ()
+    has_default_processes: bool = False
+    """Whether `options.processes` is labkit's default for reads, which does not apply if a script proves to write."""
 
     def mask_secrets(self, log: str) -> str:
         """Mask the secrets of the HTTP requests in a server's log, which quotes the backend's failed statements."""
@@ -265,6 +275,8 @@ def _validate_arguments(
     if seeded := _find_required_users(cluster, values["workload"], targets, problems):
         values["users"] = max(100, seeded.spec.users)
     values |= _derive_options(cluster, targets, given)
+    if has_default_processes := not ("processes" in given or api or in_background):
+        values["processes"] = AUTO
     try:
         options = (HttpLoadTestOptions if api else LoadTestOptions).build(values).adapt_to_executor(executor)
     except BadInput as error:
@@ -277,11 +289,14 @@ def _validate_arguments(
         backends = _build_api_targets(api, targets, connections)
         return ValidatedLoadTest(cluster, options, backends, None, executor, label, note, api, queries, live)
     options = _fit_connections(cluster, options, on, targets, is_default="connections" not in given)
+    if has_default_processes:
+        options = _limit_default_generators(options)
     serving = _build_arms(cluster, roles, targets, options, follows_failover=in_background and on == "primary")
     check_connection_counts(options, serving)
     query_nodes = [query.node or cluster.primary() for query in queries]
     check_sampled_query_connections(options, serving, query_nodes, interleaved=options.interleaves_arms)
-    return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, {}, queries, live)
+    request = ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, {}, queries, live)
+    return replace(request, has_default_processes=has_default_processes)
 
 
 def _select_known_options(given: Mapping[str, Any], problems: list[str]) -> dict[str, Any]:
@@ -334,6 +349,14 @@ def _fit_connections(
         # Limit the default to one connection per virtual user and node, because more would stay idle.
         options = options.model_copy(update={"connections": min(options.connections, options.vus * max_nodes)})
     return options.limit_automatic_generators(options.connections // max_nodes)
+
+
+def _limit_default_generators(options: LoadTestOptions) -> LoadTestOptions:
+    """Allow one generator for every 8 connections that the users can keep busy, and only one if the load is paced."""
+    if not options.has_users_without_pauses:
+        return options.limit_automatic_generators(1)
+    busy_connections = min(options.vus, options.connections)
+    return options.limit_automatic_generators(busy_connections // _CONNECTIONS_PER_DEFAULT_GENERATOR)
 
 
 def _build_arms(

@@ -109,6 +109,9 @@ def load_test(
         options: see the table below, in which an arm is one target of `on`, and a block is one period of load on an
             arm. `seed=run.parameters["seed"]` repeats the random values of a run.
 
+    Without `processes`, SQL reads by users who do not pause get "auto", but at most one load generator for every 8
+    users and connections. Other loads get one.
+
     A request that fails is recorded, not raised. Raises BadInput listing all invalid arguments before anything
     starts, and LoadError if the load cannot connect. If commits would wait for a missing synchronous replica, a script
     that writes raises ClusterError, as does "insert" on attached servers. Other write loads print a warning.
@@ -137,9 +140,13 @@ def _open_run_and_load(
         with slow_logins.wait_for_slow_logins(cluster, skipped=request.unresponsive_nodes):
             _refuse_hanging_inserts(request)
             stack.enter_context(interrupts.raise_on_sigterm())
-            generators = stack.enter_context(generator_pool.borrow_generators(p.processes, request.executor))
+            generator_stack = stack.enter_context(contextlib.ExitStack())  # so that the generators outlast the run
             run = stack.enter_context(_open_run(request))
             plan = _prepare_workload(request, run)
+            processes = _settle_generator_count(request, run, plan)
+            generators = generator_stack.enter_context(generator_pool.borrow_generators(processes, request.executor))
+            if plan.users_table and request.executor is None:
+                precompute_user_keys(plan.users_table, "ids" if p.workload == names.GET_USER else "names")
             stack.enter_context(reserve_users_table(p, cluster, plan))
             sources = _list_metric_sources(request, run)
             measurement = start_measurement(
@@ -182,8 +189,6 @@ def _prepare_workload(request: ValidatedLoadTest, run: Run) -> LoadPlan:
     plan = plan_load(p, run, request.cluster, request.serving, data)
     if request.seeded:
         run.update(dataset=request.seeded)
-        if request.executor is None:
-            precompute_user_keys(data, "ids" if p.workload == names.GET_USER else "names")
     return plan
 
 
@@ -209,6 +214,14 @@ def _prepare_inserts(request: ValidatedLoadTest, run: Run) -> LoadPlan:
     system_identifier = write_load.ensure_insert_table(primary, inserts)
     run.record_event(InsertWorkloadTarget(table=inserts.table, load=inserts.load, system_identifier=system_identifier))
     return LoadPlan(serving, {p.workload_names[0]: inserts})
+
+
+def _settle_generator_count(request: ValidatedLoadTest, run: Run, plan: LoadPlan) -> int:
+    """Return the number of load generators. Record the default of 1 for a script that the server has found to write."""
+    if request.has_default_processes and any(workload.writes for workload in plan.workloads.values()):
+        run.record_generator_count(1)
+        return 1
+    return request.options.processes
 
 
 def _list_metric_sources(request: ValidatedLoadTest, run: Run) -> ExtraMetricSources:
@@ -276,7 +289,7 @@ def background_load(
 
 
 _COMPARISON_OPTIONS = ("rounds", "comparison", "turns_s", "repeat_disturbed")
-append_option_table(load_test, seed=None)
+append_option_table(load_test, processes=None, seed=None)
 append_option_table(background_load, omitted=_COMPARISON_OPTIONS, seed=None, **_BACKGROUND_DEFAULTS)
 
 

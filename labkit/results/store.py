@@ -68,7 +68,7 @@ class Run(AnalysisMixin, UserFacing):
     _UNLISTED = (
         *("blocks_of", "caption", "delete_unfinished_block_files", "derived_folder", "events_of", "hold_lock"),
         *("get_comparison_paths", "is_last_event_truncated", "now_ns", "save_log", "save_summary"),
-        "warn_if_sample",
+        *("record_generator_count", "warn_if_sample"),
     )
 
     def __init__(self, path: Path, record: RunRecord[Any]) -> None:
@@ -165,6 +165,15 @@ class Run(AnalysisMixin, UserFacing):
             setattr(self.record, name, value)  # pydantic validates the assignment
         self._write_record()
         _log_setup_progress(self.record, facts)
+
+    def record_generator_count(self, processes: int) -> None:
+        """Settle the parameter `processes`, whose default depends on the servers. Raises RunError after any load."""
+        with self._lock:
+            if self.record.blocks or self.status != "started":
+                raise RunError(f"{self.id} has begun to measure, so its parameters cannot be changed")
+            self.record.parameters["processes"] = processes
+            self._file = RunRecordWriter(self.path / layout.RECORD, self.record)
+            self._write_record()
 
     def record_blocks(self, *blocks: Block) -> None:
         """Add blocks to run.json. Each replaces an existing block with the same number.

@@ -48,10 +48,12 @@ _DELAY_PER_CONNECTION_NS = 4_000_000
 # How long remote workers may take to return their results, on top of twice the load's own time.
 _REMOTE_RESULT_GRACE_S = 60.0
 
-_MAX_SPARES = 2
-"""How many idle load generator processes are kept: one for a background load and one for a foreground load."""
+_MAX_SPARES_PER_SIZE = 2
+"""How many idle pools of one size are kept: one for a background load and one for a foreground load."""
+_MAX_SPARE_PROCESSES = 12
+"""How many idle processes are kept, unless the latest pool alone has more. Pools of 1, 1, 2, 3 and 4 all fit."""
 _spares: list[tuple[GeneratorPool, dict[str, str]]] = []
-"""Idle load generator processes, kept for reuse because starting one takes a second. They exit with this process.
+"""Idle pools, oldest first, kept for reuse because starting a process takes a second. They exit with this process.
 
 Each is stored with the environment that it was started in. It is reused only if the environment is unchanged, because
 libpq reads settings such as PGOPTIONS from there.
@@ -272,6 +274,11 @@ class GeneratorPool:
         self._background_jobs.append((future, spec))
         return future
 
+    def forget_finished_loads(self) -> None:
+        """Drop the references to earlier loads, which hold their results and the keys of their datasets."""
+        self._initialised.clear()
+        self._background_jobs = [(future, spec) for future, spec in self._background_jobs if not future.done()]
+
     def run_job(
         self,
         run: Callable[[S], T],
@@ -382,7 +389,7 @@ class GeneratorPool:
 
 def start_spare_generators() -> None:
     """Start idle load generator processes in the background, so that later loads need not wait for their start-up."""
-    while len(_spares) < _MAX_SPARES:
+    while _count_spares(1) < _MAX_SPARES_PER_SIZE:
         _spares.append((GeneratorPool(wait=False), dict(os.environ)))
 
 
@@ -390,26 +397,51 @@ def start_spare_generators() -> None:
 def borrow_generators(processes: int, executor: Executor | None) -> Iterator[GeneratorPool]:
     """Yield a pool of load generator processes, which may still be starting.
 
-    A pool of one local process is kept for reuse afterwards, unless the with-block raises.
+    A pool of local processes is kept for reuse afterwards, unless the with-block raises.
     """
-    is_reusable = processes == 1 and executor is None
-    spare = _take_spare_generator() if is_reusable else None
-    generators, environment = spare or (GeneratorPool(processes, executor, wait=False), dict(os.environ))
+    environment = dict(os.environ)
+    spare = _take_spare(processes) if executor is None else None
+    generators = spare or GeneratorPool(processes, executor, wait=False)
     with contextlib.ExitStack() as closing:
         yield closing.enter_context(generators)
-        if is_reusable and len(_spares) < _MAX_SPARES:
+        if executor is None and _count_spares(processes) < _MAX_SPARES_PER_SIZE:
+            generators.forget_finished_loads()
             _spares.append((generators, environment))
             closing.pop_all()
+    _close_oldest_spares()
 
 
-def _take_spare_generator() -> tuple[GeneratorPool, dict[str, str]] | None:
-    with contextlib.suppress(IndexError):
-        while True:
-            generators, environment = _spares.pop()
-            if environment == os.environ and generators.are_workers_alive():
-                return generators, environment
-            generators.close()
-    return None
+def _count_spares(processes: int) -> int:
+    return sum(generators.shards == processes for generators, _ in _spares.copy())
+
+
+def _take_spare(processes: int) -> GeneratorPool | None:
+    """Return an idle pool of this size, if there is one. Close the idle pools that can no longer be used."""
+    taken = None
+    for spare in reversed(_spares.copy()):
+        generators, environment = spare
+        if environment != os.environ or not generators.are_workers_alive():
+            if _remove_spare(spare):
+                generators.close()
+        elif taken is None and generators.shards == processes and _remove_spare(spare):
+            taken = generators
+    return taken
+
+
+def _close_oldest_spares() -> None:
+    for spare in _spares[:-1]:
+        has_too_many = sum(generators.shards for generators, _ in _spares.copy()) > _MAX_SPARE_PROCESSES
+        if has_too_many and _remove_spare(spare):
+            spare[0].close()
+
+
+def _remove_spare(spare: tuple[GeneratorPool, dict[str, str]]) -> bool:
+    """Remove a pool from the idle ones. Return False if another thread has already taken it."""
+    try:
+        _spares.remove(spare)
+    except ValueError:
+        return False
+    return True
 
 
 def _raise_root_cause(futures: Sequence[Future[Any]]) -> None:

@@ -66,7 +66,7 @@ def test_throttled_server_is_limited_by_its_quota(make_cluster):
 @pytest.mark.usefixtures("slowed_generator", "idle_cores")
 def test_finding_begins_with_a_slowed_generator(cluster):
     # If other tests stall the servers for a tenth of the measured time, the generator really is idle.
-    run = labkit.load_test(cluster, "SELECT 1", on=TARGETS, vus=64, duration_s=4)
+    run = labkit.load_test(cluster, "SELECT 1", on=TARGETS, vus=64, duration_s=4, processes=1)
     assert set(labkit.frames.saturation(run)["kind"]) == {"generator"}
     assert "load generator" in describe_comparisons({"reads": run})[0]
 

@@ -131,6 +131,6 @@ def test_suspension_makes_the_load_invalid(cluster, monkeypatch):
 @on_linux
 @pytest.mark.usefixtures("slowed_generator")
 def test_generator_idles_only_while_it_waits_for_the_servers(cluster):
-    busy = labkit.load_test(cluster, "SELECT 1", vus=200, duration_s=1).blocks[0]
+    busy = labkit.load_test(cluster, "SELECT 1", vus=200, duration_s=1, processes=1).blocks[0]
     waiting = labkit.load_test(cluster, "SELECT pg_sleep(0.2)", vus=1, duration_s=1).blocks[0]
     assert busy.generator_idle_fraction < 0.2 < waiting.generator_idle_fraction
