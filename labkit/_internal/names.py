@@ -16,6 +16,8 @@ API: Final = "api"
 """The only arm of a load on the user's HTTP API, and the node that its requests record."""
 EXTERNAL_SUBSCRIBER_PREFIX: Final = "slot "
 """A logical subscriber that is not a node of the cluster is named after its slot, as `slot NAME`."""
+DISCONNECTED_PREFIX: Final = "labkit_disconnected_"
+"""`Node.disconnect` puts this before a replica's primary_slot_name."""
 
 GET_USER: Final = "get-user"
 GET_USER_BY_NUMBER: Final = "get-user-by-number"

@@ -1,6 +1,6 @@
 """`Node.disconnect` and `Node.reconnect`: stop a replica's streaming without a restart, and resume it.
 
-A disconnected replica's primary_slot_name has `topology.DISCONNECTED_PREFIX` before its own value. No such slot exists,
+A disconnected replica's primary_slot_name has `DISCONNECTED_PREFIX` before its own value. No such slot exists,
 so the upstream refuses the replica. Unlike an empty primary_conninfo, this keeps the login, and works if the command
 line sets primary_conninfo. The replica's own slot retains its WAL meanwhile. If it uses none, labkit holds one for it.
 
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from labkit._internal.names import DISCONNECTED_PREFIX
 from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql, timeline_history, topology
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
 HELD_SLOT_PREFIX = "labkit_held_"
 _SETTING = "primary_slot_name"
-_MAX_OWN_SLOT_LENGTH = 63 - len(topology.DISCONNECTED_PREFIX)
+_MAX_OWN_SLOT_LENGTH = 63 - len(DISCONNECTED_PREFIX)
 _RECEIVER_EXIT_S = 0.5
 _CATCHUP_S = 10.0  # twice the default wal_retrieve_retry_interval
 _HAS_FREE_SLOT_QUERY = """
@@ -54,7 +55,7 @@ def disconnect(node: Node, deadline_s: float) -> None:
         _check_can_disconnect(connection)
         own_slot = read_own_slot(connection)
         holder = None if own_slot else _find_slot_holder(node, connection)
-        missing_slot = topology.DISCONNECTED_PREFIX + own_slot
+        missing_slot = DISCONNECTED_PREFIX + own_slot
         with contextlib.ExitStack() as operation, contextlib.ExitStack() as on_failure:
             if not has_disconnect_setting(connection):
                 operation.enter_context(announce_operation(node, "disconnect", node.name))
@@ -204,7 +205,7 @@ def _open_session(node: Node) -> Iterator[sql.Connection]:
 
 def has_disconnect_setting(connection: sql.Connection) -> bool:
     """Return whether a server's primary_slot_name is the one that `disconnect` sets."""
-    return sql.read_settings_fast(connection, [_SETTING])[_SETTING].startswith(topology.DISCONNECTED_PREFIX)
+    return sql.read_settings_fast(connection, [_SETTING])[_SETTING].startswith(DISCONNECTED_PREFIX)
 
 
 def is_disconnected(node: Node) -> bool:

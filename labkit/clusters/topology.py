@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from psycopg.conninfo import conninfo_to_dict
 
+from labkit._internal.names import DISCONNECTED_PREFIX
 from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import ASYNC, SyncReplicationSetting
@@ -20,8 +21,6 @@ if TYPE_CHECKING:
 
 OWN_WAL_FILE = "labkit_has_own_wal"
 """Marks the data directory of a standalone standby that has run as a primary. A pg_rewind that rewinds deletes it."""
-DISCONNECTED_PREFIX = "labkit_disconnected_"
-"""`Node.disconnect` puts this before a replica's primary_slot_name."""
 # Skip a slot that a client other than the replica of that name is using.
 _REPLICA_SLOTS_QUERY = """
 SELECT slot_name::text FROM pg_replication_slots LEFT JOIN pg_stat_replication ON pid = active_pid

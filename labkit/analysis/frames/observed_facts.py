@@ -10,8 +10,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from labkit._internal.log_translations import KILLED_BY_SIGNAL_9, NO_CONNECTION_SLOT
+from labkit._internal.names import DISCONNECTED_PREFIX
 from labkit._internal.number_formatting import MIB, format_quantity, join_with_and
 from labkit.analysis.frames import request_stats, run_time_axis
+from labkit.analysis.frames.error_matching import read_failed_requests
 from labkit.analysis.frames.operation_effects import RECONNECT_NS, OperationEffect, list_operation_effects
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
@@ -34,15 +36,14 @@ from labkit.results.store import Run
 
 _MAX_MESSAGE_CHARS = 120
 _NEARLY_ALL = 0.9
-_MANY_ERRORS = 1000  # A truncated log has only a few thousand entries, however many requests failed.
 # The values in: `for type uuid: "abc"`, `value "1e99" is out of range`, `no user 'Ann'`, `user 17`, and a UUID.
 _VALUE = re.compile(r"""(?<=: )".*|(?<=value )"[^"]*"|(?<!\w)'[^']*'|\b\w{8}(?:-\w{4}){3}-\w{12}\b|\b\d+\b""")
 _POSITION = re.compile(r" at character \d+$")
 _NO_CONNECTION_SLOT = re.compile("|".join(map(re.escape, NO_CONNECTION_SLOT)))
 # Logged at the level LOG: `client backend (PID 71) was terminated by signal 9: Killed`.
 _KILLED_PROCESS = re.compile(rf"\(PID \d+\) ?(?:{'|'.join(map(re.escape, KILLED_BY_SIGNAL_9))})")
-_CANCELLATION = re.compile("due to user request|connection to client lost|canceling autovacuum task")
-"""Errors that fail no request. The first two follow when a client has given up."""
+_HARMLESS = re.compile(f"due to user request|connection to client lost|canceling autovacuum task|{DISCONNECTED_PREFIX}")
+"""Errors that fail no request. The first two follow when a client has given up, and the last `Node.disconnect`."""
 # A node's errors while its upstream is down, such as `could not receive data from WAL stream`.
 _BROKEN_REPLICATION = re.compile(r"(to|the) (primary|publisher)\b|WAL stream|walreceiver|replication slot|timeline")
 
@@ -215,13 +216,14 @@ def _describe_exhausted_ports(blocks: Sequence[LoadBlock], failed: Sequence[Load
 
 
 def _describe_resets(run: Run, failed: Sequence[LoadBlock]) -> Iterator[ObservedFact]:
-    """Name a limit on connections if resets were the most common error, and no operation can have caused them."""
+    """Name the usual causes of resets if those were the most common error, and no operation can have caused them."""
     resets, others = sum(block.resets for block in failed), _count_failures(failed)
     others[CONNECTION_LOST] -= resets
     if resets > max(others.values()) and request_stats.is_api_load(run) and not list_operation_effects(run):
         phrase = (
-            "The most common error was a connection that was reset or closed without a response: the server or its "
-            "proxy may limit its connections, as nginx does with `worker_connections`"
+            "The most common error was a connection that was reset or closed without a response. Check the "
+            "backend's log: a handler may have crashed, or the backend or its proxy may limit its connections, as "
+            "nginx does with `worker_connections`"
         )
         yield ObservedFact(phrase, RESETS_TAG, explains_failures=False)
 
@@ -244,6 +246,7 @@ def _describe_logged_kills(run: Run, failed: Sequence[LoadBlock]) -> Iterator[Ob
 
 
 def _describe_server_error(run: Run, failed: Sequence[LoadBlock]) -> Iterator[ObservedFact]:
+    """Describe the most frequent error that fits the failed requests, or else a shortage of connection slots."""
     if not failed:
         return
     logged, _, incomplete_nodes = _read_unexpected_entries(run)
@@ -251,18 +254,29 @@ def _describe_server_error(run: Run, failed: Sequence[LoadBlock]) -> Iterator[Ob
     by_template = group_by([e for e in logged if is_in_load(e.t_ns)], lambda error: _VALUE.sub("…", error.message))
     if not by_template:
         return
-    template, errors = max(by_template.items(), key=lambda item: len(item[1]))
+    requests = read_failed_requests(run, failed)
+
+    def fits_failures(errors: Sequence[_LoggedError]) -> bool:
+        is_truncated = any(error.node in incomplete_nodes for error in errors)
+        return requests.fit_errors([error.t_ns for error in errors], is_log_truncated=is_truncated)
+
+    fitting = [template for template, errors in by_template.items() if fits_failures(errors)]
+    # A server without a free slot refuses the backend too, whichever client the log shows.
+    if candidates := fitting or list(filter(_NO_CONNECTION_SLOT.search, by_template)):
+        template = max(candidates, key=lambda template: len(by_template[template]))
+        phrase = _describe_errors(run, failed, template, by_template[template])
+        yield ObservedFact(phrase, SERVER_ERROR_TAG, bool(fitting) and _has_mostly_hard_failures(failed))
+
+
+def _describe_errors(run: Run, failed: Sequence[LoadBlock], template: str, errors: Sequence[_LoggedError]) -> str:
     message = template if len({error.message for error in errors}) > 1 else errors[0].message
-    nodes = sorted({error.node for error in errors})
-    count, needed = format_quantity(len(errors), "time"), _count_failures(failed).total() / 2
-    if incomplete_nodes.intersection(nodes):
-        count, needed = f"at least {count}", min(needed, _MANY_ERRORS)
+    nodes, count = sorted({error.node for error in errors}), format_quantity(len(errors), "time")
+    if _read_unexpected_entries(run).incomplete_nodes.intersection(nodes):
+        count = f"at least {count}"
     if any(block.from_ns <= error.t_ns < block.warm_until_ns for block in failed for error in errors):
         count += " (warm-up included)"  # The summary's count of failed requests excludes it.
-    phrase = f"The servers' most frequent error was “{_shorten_message(message)}”: {count} on {join_with_and(nodes)}"
-    if _NO_CONNECTION_SLOT.search(message):
-        phrase += _describe_max_connections(run, nodes)
-    yield ObservedFact(phrase, SERVER_ERROR_TAG, len(errors) >= needed and _has_mostly_hard_failures(failed))
+    phrase = f"PostgreSQL logged the error “{_shorten_message(message)}” {count} on {join_with_and(nodes)}"
+    return phrase + _describe_max_connections(run, nodes) if _NO_CONNECTION_SLOT.search(message) else phrase
 
 
 @cache_per_run
@@ -283,7 +297,7 @@ def _read_unexpected_entries(run: Run) -> _UnexpectedEntries:
         return [entry for entry in entries if not any(_follows_fault(entry, fault) for fault in faults)]
 
     return _UnexpectedEntries(
-        errors=[entry for entry in list_entries("ERROR", "FATAL", "PANIC") if not _CANCELLATION.search(entry.message)],
+        errors=[entry for entry in list_entries("ERROR", "FATAL", "PANIC") if not _HARMLESS.search(entry.message)],
         kills=[entry for entry in list_entries("LOG") if _KILLED_PROCESS.search(entry.message)],
         incomplete_nodes={record["node"] for record in records if "problem" in record},
     )

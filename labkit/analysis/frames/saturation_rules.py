@@ -118,8 +118,8 @@ def saturation(runs: RunsByTitle) -> pd.DataFrame:
       gives the rule for each.
     - node: the node or container that was saturated, or "". For "machine" it is the largest consumer, which can also be
       "generator", "service", "docker-proxy", "lab" (labkit itself) or "others" (other programs).
-    - text: one sentence with the figure that shows the limit. Observed facts, such as a container's exit or the
-      servers' most frequent error, precede it. If they explain failed requests, they replace it.
+    - text: one sentence with the figure that shows the limit. Observed facts, such as a container's exit or a
+      server's error, precede it. If they explain failed requests, they replace it.
 
     Raises BadInput if a run has no load.
     """

@@ -122,6 +122,6 @@ def test_limit_on_connections_is_named_if_resets_are_the_most_common_error(clust
         run = labkit.load_test(cluster, requests, vus=4, duration_s=1, warmup_s=0)
     assert not run.passed
     assert ["worker_connections" in fact.phrase for fact in list_run_facts(run)] == ([True] if is_named else [])
-    assert ("worker_connections" in str(run)) == is_named
+    assert ("worker_connections" in str(run)) == ("crashed" in str(run)) == is_named
     if is_named:  # After a lost connection, the users reconnect only at the next tick of 10 ms.
         assert run.blocks[0].resets <= 4 * 2 * 110

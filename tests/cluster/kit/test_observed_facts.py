@@ -8,6 +8,7 @@ import sys
 import threading
 import urllib.request
 
+import psycopg
 import pytest
 from bs4 import BeautifulSoup
 
@@ -18,6 +19,7 @@ from labkit.clusters.system.local_ports import find_free_ports
 from labkit.clusters.waiting import wait_until
 from labkit.course.labs.own_stack.failed_requests import find_overload
 from labkit.results.schema.answer import CONTAINER_EXIT_TAG
+from tests.fixtures.api_server import serve_api
 from tests.fixtures.compose_stacks import AWKWARD, READY_S, running
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("observed-facts")]
@@ -128,10 +130,10 @@ def test_too_many_clients_is_named_with_its_count_and_max_connections(project, a
     with labkit.background_load(labkit.compose(project.name), api.get("/query"), vus=2) as load:
         wait_until(lambda: project.compose("logs", "db-master").count("too many clients") > 20, READY_S, "refusals")
     fact = check_fact_replaces_limit(load.run)
-    count = re.search(r"too many clients already”: ([\d,]+) times on db-master, where max_connections is 20", fact)[1]
+    count = re.search(r"too many clients already” ([\d,]+) times on db-master, where max_connections is 20", fact)[1]
     logged = project.compose("logs", "db-master").count("too many clients")
     assert load.run.blocks[0].sqlstates["LK500"] <= int(count.replace(",", "")) <= logged
-    assert BeautifulSoup(load.run.report().read_text(), "html.parser").get_text().count("most frequent error") == 1
+    assert BeautifulSoup(load.run.report().read_text(), "html.parser").get_text().count("logged the error") == 1
 
 
 @pytest.mark.needs("docker")
@@ -186,6 +188,21 @@ def test_exit_in_an_operation_that_then_fails_is_no_fact(project, api, monkeypat
     primary.start()
     exits = [fact.phrase for fact in list_run_facts(load.run) if fact.tag == CONTAINER_EXIT_TAG]
     assert ["backend" in phrase for phrase in exits] == [True], exits
+
+
+def test_errors_of_a_health_check_and_of_disconnect_explain_no_failed_requests():
+    with labkit.cluster(replicas=1) as cluster, serve_api() as server:
+        primary, (replica,) = cluster.primary(), cluster.replicas()
+        replica.configure({"wal_retrieve_retry_interval": "100ms"})  # about as often as a request fails
+        with labkit.background_load(cluster, labkit.http(server.url).get("/status/404"), rate=10) as load:
+            replica.disconnect()
+            for _ in range(3):
+                with pytest.raises(psycopg.OperationalError, match="root"):
+                    psycopg.connect(primary.conninfo(), user="root")
+            wait_until(lambda: read_raw_tail(primary, 1000).count("does not exist") > 30, READY_S, "refusals")
+    assert not load.run.passed
+    assert load.run.log()["message"].str.contains("labkit_disconnected").sum() > 10
+    assert not list_run_facts(load.run)
 
 
 def test_kill_hides_no_unrelated_error_of_another_node():

@@ -32,18 +32,41 @@ def test_errors_that_differ_in_values_count_as_one_and_are_escaped(run):
     messages = [f'<b>bad</b>\x1b user {n}: "x{n}" at character {n}\nSTATEMENT:  private' for n in range(30)]
     messages += ['relation "a" does not exist', 'relation "b" does not exist'] * 20
     failed = add_errors(run, {"22P02": 50}, [*messages, *["canceling statement due to user request"] * 40])
-    assert "“<b>bad</b> user …: …”: 30 times on pg1" in failed.answer.main_warning
+    assert "“<b>bad</b> user …: …” 30 times on pg1" in failed.answer.main_warning
     assert "<b>" not in render_warnings(failed.answer)[0]
 
 
 @pytest.mark.parametrize(
     ("sqlstates", "logged", "explains"),
-    [({"LK500": 50}, 50, [True]), ({"LK500": 50}, 1, [False]), ({"57014": 50}, 50, [False]), ({"LK500": 1}, 50, [])],
+    [
+        ({"LK500": 50}, 50, [True]),
+        ({"LK500": 50}, 1, []),
+        ({"LK500": 50}, 500, []),
+        ({"57014": 50}, 50, [False]),
+        ({"LK500": 1}, 50, []),
+    ],
 )
 def test_error_explains_only_as_many_hard_failures(run, sqlstates, logged, explains):
     facts = list_run_facts(add_errors(run, sqlstates, ["word " * 500] * logged))
     assert [fact.explains_failures for fact in facts] == explains
     assert all(len(fact.phrase) < 200 for fact in facts)
+
+
+def test_error_that_coincides_with_the_failures_is_preferred_to_a_more_frequent_one(make_run):
+    failures = {("get-user", ARMS[0]): 50}  # all in the first 0.3 s
+    run = make_run(workloads=("get-user",), arms=ARMS[:1], rounds=1, block_s=2.0, rate=200.0, vus=8, failures=failures)
+    run = add_errors(run, {"57P01": 50}, ['role "root" does not exist'] * 60)
+    assert not list_run_facts(run)
+    entry = {"t_ns": run.blocks[0].warm_until_ns + 10**8, "node": "pg1", "level": "ERROR", "message": "deadlock"}
+    json_files.append_json_lines(run.path / layout.SERVER_LOG, [entry] * 50)
+    (fact,) = list_run_facts(labkit.open_run(run.path))
+    assert "“deadlock” 50 times" in fact.phrase
+    assert fact.explains_failures
+
+
+def test_lack_of_connection_slots_is_stated_even_if_it_explains_few_failures(run):
+    (fact,) = list_run_facts(add_errors(run, {"LK500": 50}, ["sorry, too many clients already"], level="FATAL"))
+    assert not fact.explains_failures
 
 
 @pytest.mark.parametrize("disturbed", [True, False])
