@@ -32,7 +32,7 @@ _TIMEOUTS = (*CLIENT_TIMEOUT_SQLSTATES, SQLSTATE_DROPPED, "LK004", "55P03", "533
 """Errors from waiting: timeouts, dropped requests, a cancelled wait for a replica, and connections that run out."""
 _UNAVAILABLE = ("08", "57P01", "57P02", "57P03", *_TIMEOUTS)
 _READ_ONLY = ("25006",)
-_HTTP_5XX = "LK5"
+_HTTP_STATUSES = ("LK2", "LK3", "LK4", "LK5")
 _ERRORS_BY_SETTING = {
     "statement_timeout": ("57014",),
     "lock_timeout": ("55P03",),
@@ -108,8 +108,9 @@ def count_explained_errors(run: Run, block: LoadBlock) -> Counter[str]:
 
 
 def _select_affected_requests(failed: pd.DataFrame, effect: OperationEffect) -> pd.Series[bool]:
-    """Select the failures that `effect` explains. A user's API may query any node, and reports its errors as 5xx."""
-    sqlstates = [state for state in failed["sqlstate"].unique() if state.startswith((*effect.sqlstates, _HTTP_5XX))]
+    """Select the failures that `effect` explains. A user's API may query any node, and fail with any status."""
+    causable = (*effect.sqlstates, *_HTTP_STATUSES)
+    sqlstates = [state for state in failed["sqlstate"].unique() if state.startswith(causable)]
     # Allow as much time for working off the queued requests as they had to accumulate.
     recovery_ns = max(RECONNECT_NS, effect.to_ns - effect.from_ns)
     return (

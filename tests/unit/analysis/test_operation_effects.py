@@ -139,6 +139,13 @@ def test_stored_description_gives_the_fields_that_render_it(what: str, fields: O
     assert OperationFields(*fields).describe() == what
 
 
+@pytest.mark.parametrize("sqlstate", ["LK200", "LK302", "LK400", "LK503"])
+@pytest.mark.parametrize(("kill_s", "is_excused"), [(5, True), (15, False)])
+def test_kill_excuses_any_later_status_of_an_api(tmp_path: Path, sqlstate: str, kill_s: int, is_excused: bool) -> None:
+    run = build_load_test(tmp_path, {kill_s: "kill pg1"}, errors=[(10, 12, sqlstate)], moves=[(0, API)])
+    assert (not frames.validity(run)) == is_excused
+
+
 def test_error_rate_and_quoted_error_leave_out_the_excused_requests(tmp_path: Path) -> None:
     run = build_load_test(tmp_path, {10: "kill pg1"}, errors=[(1, 1.15, "22012"), (10, END_S, "08001")])
     (problem,) = frames.validity(run)
