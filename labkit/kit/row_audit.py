@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
+import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -19,7 +20,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover import readback
-from labkit.kit import key_lookup, primary_outages, reissued_keys, rows_in_transit
+from labkit.kit import key_lookup, primary_outages, reissued_keys, replica_guarantee, rows_in_transit
 from labkit.kit.measuring import notebook_runs
 from labkit.results import client_write_log, key_log, stored_audits
 from labkit.results.checkers.audit import Keys, audit_writes
@@ -32,6 +33,10 @@ _UNDO_WARNING = (
     "so this audit does not show what the failover lost; repeat the load, and audit it before the undo"
 )
 _KEYLESS_REMEDY = "make the backend respond to a failed write with status 500, and repeat the load"
+_FALSE_SUCCESS_WARNING = (
+    "the backend reported success while no primary was up, so the rows that are missing after that outage may be "
+    f"failed writes; {_KEYLESS_REMEDY}"
+)
 _UNIQUE_KEY_REMEDY = "give the request a `key` or a `sent_key` that is unique in the table, and repeat the load"
 
 
@@ -44,12 +49,14 @@ class RowAudit:
         acknowledged: rows whose commit the server, or the HTTP API, reported.
         lost: acknowledged rows that are not on the node.
         unknown: rows whose outcome the writer never learned, usually because the connection broke. With a request's
-            `key` these rows have no known key, so they are in neither `unknown_keys` nor `recovered`.
+            `key` these rows have no known key, so they are in neither `unknown_keys` nor `recovered`. An HTTP write
+            during an outage of the primary is also unknown, unless it reported success and its row is on the node.
         recovered: rows with an unknown outcome that are on the node.
         acknowledged_keys, lost_keys, unknown_keys, recovered_keys: the keys of those rows, as sorted arrays.
         passed: whether some rows were acknowledged, no row is lost, duplicated or unexpected, and there is no warning.
         reason: why the audit passed or failed.
         warnings: why `lost` cannot be trusted, for example because a new primary may have issued a lost id again.
+        cause: why rows were lost although commits had to wait for a replica; empty unless the audit can prove that.
     """
 
     node: str
@@ -64,6 +71,7 @@ class RowAudit:
     unknown_keys: Keys = field(repr=False)
     recovered_keys: Keys = field(repr=False)
     warnings: tuple[str, ...] = field(default=(), repr=False)
+    cause: str = field(default="", repr=False)
 
     def __bool__(self) -> bool:
         return self.passed
@@ -74,7 +82,8 @@ class RowAudit:
             unknown += f", and {self.recovered:,} of these are present"
         rows = format_quantity(self.acknowledged, "acknowledged row")
         warnings = "".join(f" Warning: {warning}." for warning in self.warnings)
-        return f"{self.node} lacks {self.lost:,} of {rows}{unknown}.{warnings}"
+        cause = f" Cause: {self.cause}." if self.cause else ""
+        return f"{self.node} lacks {self.lost:,} of {rows}{unknown}.{cause}{warnings}"
 
 
 class _Findings(NamedTuple):
@@ -83,6 +92,7 @@ class _Findings(NamedTuple):
     result: RowAudit
     rows_verified: bool = True  # the rows that were found are the acknowledged ones, not others with their keys
     may_be_wrong_column: bool = False
+    skipped_wait: bool = False  # the backend acknowledged a lost row without waiting for a synchronous replica
 
 
 @dataclass(frozen=True)
@@ -93,6 +103,7 @@ class _HttpWrites:
     acknowledged: Counter[str]  # key -> the number of successful responses with that key
     unknown_count: int  # writes with an unknown outcome, with or without a key
     unknown_keys: list[str]
+    has_false_successes: bool  # the API reported success while no primary was up, for rows that are missing
 
     @property
     def successes_without_key(self) -> int:
@@ -157,6 +168,9 @@ def audit(
     has_several_requests = isinstance(target, KeyedWritesTarget) and len(target.requests) > 1
     # The other warnings mean that more rows may be lost than were counted, so they leave a loss proven.
     is_misleading = findings.may_be_wrong_column or bool(lag_warning) or role == "restored node"
+    if findings.skipped_wait and role in stored_audits.FAILOVER_ROLES and not is_misleading:
+        cause = stored_audits.SKIPPED_WAIT_CAUSE
+        result = replace(result, cause=cause, reason=f"{result.reason}; {cause}")
     stored = _build_stored_audit(result, role, str(request) if has_several_requests else "", is_misleading)
     _store_audit(run, stored.with_changes(column=column or "", rows_verified=findings.rows_verified), history)
     notebook_runs.record_after_cell(run)
@@ -263,6 +277,7 @@ def _build_stored_audit(
         unknown=result.unknown,
         passed=result.passed,
         valid=not is_misleading if result.lost else result.acknowledged > 0 and not result.warnings,
+        skipped_wait=bool(result.cause),
         remarks=result.warnings or (() if result.passed or result.lost else (result.reason,)),
     )
 
@@ -332,11 +347,20 @@ def _audit_http_writes(
     column: key_lookup.KeyColumn,
 ) -> _Findings:
     """Look up the keys of one HTTP request in `column`, and check whether the count of lost rows can be trusted."""
-    writes = _read_http_writes(run, target, request)
-    rows = key_lookup.look_up_keys(connection, column, [*writes.acknowledged, *writes.unknown_keys])
+    outages = primary_outages.list_primary_outages(run, target.primary)
+    logged = [write for write in key_log.read_logged_writes(run.path) if write.request == request]
+    possible_writes = [
+        write for write in primary_outages.mark_unknown_writes(logged, outages) if write.outcome != "fail"
+    ]
+    rows = key_lookup.look_up_keys(connection, column, [write.key for write in possible_writes if write.key])
+    writes = _group_by_outcome(logged, outages, rows)
     lost = [key for key in writes.acknowledged if key not in rows]
+    outage_ns = min((outage.from_ns for outage in outages), default=math.inf)
+    lost_writes = [write for write in writes.successes if write.key and write.key not in rows]
 
     warnings = _warn_of_responses_without_key(writes)
+    if writes.has_false_successes and any(write.sent_ns > outage_ns for write in lost_writes):
+        warnings.append(_FALSE_SUCCESS_WARNING)
     lacks_every_key = bool(lost) and len(lost) == len(writes.acknowledged)
     may_be_wrong_column = (
         lacks_every_key
@@ -361,17 +385,28 @@ def _audit_http_writes(
         _build_http_audit(node, column, writes, lost, recovered, warnings),
         rows_verified=not check.warnings,
         may_be_wrong_column=may_be_wrong_column or check.has_older_rows,
+        skipped_wait=any(write.response_ns < outage_ns for write in lost_writes)
+        and _must_have_every_commit(run, target, node, connection, column),
     )
 
 
-def _read_http_writes(run: Run, target: KeyedWritesTarget, request: str) -> _HttpWrites:
-    """Read the writes of one request from the run's key log, and group them by outcome."""
-    outages = primary_outages.list_outages_after_kills(run, target.primary)
-    writes = [
-        write._replace(outcome="unknown") if _is_error_reported_as_success(write, outages) else write
-        for write in key_log.read_logged_writes(run.path)
-        if write.request == request
-    ]
+def _must_have_every_commit(
+    run: Run, target: KeyedWritesTarget, node: Node, connection: sql.Connection, column: key_lookup.KeyColumn
+) -> bool:
+    """Return whether synchronous replication guarantees that a replica, promoted or not, has the table's commits."""
+    if key_lookup.is_unlogged(connection, column):
+        return False
+    is_synchronous = replica_guarantee.was_synchronous_throughout(run, target.primary)
+    return is_synchronous and replica_guarantee.is_proven_freshest(run, target.primary, node, connection)
+
+
+def _group_by_outcome(
+    logged: Sequence[key_log.LoggedWrite],
+    outages: Sequence[primary_outages.PrimaryOutage],
+    rows: Mapping[str, key_lookup.FoundRows],
+) -> _HttpWrites:
+    """Group the writes of one request by their outcome, which an outage of the primary can make unknown."""
+    writes = primary_outages.mark_unknown_writes(logged, outages, rows)
     successes = [write for write in writes if write.outcome == "ok"]
     unknown = [write for write in writes if write.outcome == "unknown"]
     return _HttpWrites(
@@ -379,13 +414,8 @@ def _read_http_writes(run: Run, target: KeyedWritesTarget, request: str) -> _Htt
         acknowledged=Counter(write.key for write in successes if write.key is not None),
         unknown_count=len(unknown),
         unknown_keys=[write.key for write in unknown if write.key is not None],
+        has_false_successes=any(outage.has_false_success(logged, rows) for outage in outages),
     )
-
-
-def _is_error_reported_as_success(write: key_log.LoggedWrite, outages: Iterable[tuple[int, float]]) -> bool:
-    """Return whether a successful response had no key, and arrived while there was no primary."""
-    is_keyless_success = write.outcome == "ok" and write.key is None
-    return is_keyless_success and any(from_ns <= write.response_ns < to_ns for from_ns, to_ns in outages)
 
 
 def _is_total_loss_expected(

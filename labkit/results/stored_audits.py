@@ -31,8 +31,13 @@ AuditedRole = Literal[
     "restored node",  # any node after `undo_failover`
 ]
 """The role of a node when it was audited."""
-_FAILOVER_ROLES = ("promoted node", "freshest replica")
-_CURRENT_ROLES = (*_FAILOVER_ROLES, "original primary", "streaming replica")
+SKIPPED_WAIT_CAUSE = (
+    "the backend acknowledged rows without waiting for a replica: it responds before COMMIT, cancels the wait, or "
+    "lowers `synchronous_commit`"
+)
+"""Why rows were lost although replication was synchronous, and the audited node was the freshest replica."""
+FAILOVER_ROLES = ("promoted node", "freshest replica")
+_CURRENT_ROLES = (*FAILOVER_ROLES, "original primary", "streaming replica")
 _COLUMN_TYPES = {
     "node": "str",
     "time": "datetime64[ns, UTC]",
@@ -59,6 +64,7 @@ class StoredAudit(StoredModel):
     timeline: int | None = None  # the node's timeline; None if it is unknown
     fork_lsn: int | None = None  # where that timeline began, because two promotions can choose the same ID
     rows_verified: bool = False  # the rows that were found are the acknowledged ones, not others with the same keys
+    skipped_wait: bool = False  # `SKIPPED_WAIT_CAUSE` explains the loss
     corrected: bool = False  # set by `read_audits`, and not stored: a later audit found missing rows of this one
 
     @property
@@ -84,9 +90,10 @@ class StoredAudit(StoredModel):
         return f"{self.lost:,} of {self.acknowledged:,} {rows} {state} on the {self.role} {self.node}"
 
     def describe(self) -> str:
-        """Return the counts and the remarks as sentences."""
+        """Return the counts, their cause and the remarks as sentences."""
+        cause = f" Cause: {SKIPPED_WAIT_CAUSE}." if self.skipped_wait and self.valid else ""
         remarks = f" {'Warning' if self.valid else 'Not valid'}: {'; '.join(self.remarks)}." if self.remarks else ""
-        return f"{self.describe_counts()}.{remarks}"
+        return f"{self.describe_counts()}.{cause}{remarks}"
 
 
 def save_audit(folder: Path, audit: StoredAudit) -> None:
@@ -124,7 +131,7 @@ def find_leading_audit(audits: Sequence[StoredAudit]) -> StoredAudit | None:
 
     The original primary has the rows that a failover loses, so it leads only if neither of those was audited.
     """
-    candidates = [audit for audit in audits if audit.role in _FAILOVER_ROLES and not audit.corrected] or audits
+    candidates = [audit for audit in audits if audit.role in FAILOVER_ROLES and not audit.corrected] or audits
     return next((audit for audit in candidates if audit.is_conclusive), None)
 
 

@@ -100,9 +100,7 @@ def test_a_kill_without_a_waiting_commit_proves_nothing_if_the_waits_were_sample
     (sentence,) = _describe_isolated_commits({"ANY 1": run})
     assert "`ANY 1`, no commit was seen at risk" in sentence
     lost = 3  # as with a backend that sets synchronous_commit = off
-    (sentence,) = _describe_isolated_commits({"ANY 1": run})
-    assert "at risk" not in sentence
-    assert "synchronous_commit" in sentence
+    assert not _describe_isolated_commits({"ANY 1": run})
     lost, run.record.not_measured = 0, {old.name: {"waits": "the sessions of other roles are missing"}}
     assert "at risk" not in str(_describe_isolated_commits({"ANY 1": run}))
 

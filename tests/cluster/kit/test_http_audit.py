@@ -11,6 +11,8 @@ import pytest
 
 import labkit
 from labkit.clusters.waiting import wait_until
+from labkit.course.labs.acknowledged_writes import tabulate_successes
+from labkit.course.labs.own_stack import loss_report
 from labkit.errors import BadInput
 from labkit.experiments.notebook_figures import build_figure_records
 
@@ -149,6 +151,78 @@ def test_errors_with_status_200_void_the_audit_only_if_there_was_a_primary(own_c
     assert audit.unknown >= len(backend.errors)
     assert audit.passed == stored.valid == (then == "nothing")
     assert audit.passed or "status 500" in stored.text
+
+
+@pytest.mark.parametrize(("status", "fault"), [(200, "kill"), (200, "stop"), (400, "kill")])
+def test_writes_without_a_primary_are_unknown_and_hide_no_loss(own_cluster, status, fault):
+    with serve(own_cluster) as backend:
+        backend.error_status = status
+        with labkit.background_load(own_cluster, backend.register(sent_key="name"), vus=2, think_s=0.02) as writes:
+            backend.wait_for(10)
+            own_cluster.wait_for_catchup()
+            disconnect(own_cluster.replicas())
+            backend.wait_for(20)
+            getattr(backend.node, fault)()
+            backend.wait_for(10, backend.errors)
+        new = own_cluster.replicas()[0]
+        new.promote()
+        audit = labkit.audit(writes.run, on=new, table=TABLE, column="name")
+    missing = {row[2] for row in backend.acknowledged} - set(new.sql(f"SELECT name FROM {TABLE}").name)
+    # An error page looks like the response to a commit just before the fault, so both are unknown.
+    assert set(audit.lost_keys) <= missing <= {*audit.lost_keys, *audit.unknown_keys}
+    assert audit.lost >= (15 if status == 200 else len(missing))
+    assert audit.acknowledged + audit.unknown == len(backend.acknowledged) + len(backend.errors)
+    assert tabulate_successes(writes.run).is_acknowledged.sum() <= len(backend.acknowledged)
+    assert (audit.warnings, audit.cause, labkit.frames.validity(writes.run)) == ((), "", [])
+
+
+def test_error_pages_after_a_failover_count_as_lost_with_a_warning(own_cluster):
+    own_cluster.synchronous("ANY", 1)
+    with serve(own_cluster) as backend:
+        backend.error_status = 200
+        with labkit.background_load(own_cluster, backend.register(sent_key="name"), vus=2, think_s=0.02) as writes:
+            backend.wait_for(10)
+            backend.node.kill()
+            backend.wait_for(10, backend.errors)
+            new = own_cluster.failover()
+            backend.wait_for(10, backend.errors)
+        audit = labkit.audit(writes.run, on=new, table=TABLE, column="name")
+    assert audit.unknown >= 10
+    assert audit.lost > 0
+    assert "status 500" in audit.warnings[0]
+    assert not audit.cause
+
+
+@pytest.mark.parametrize("history", ["freshest", "stale", "fresher one is down", "async for a while", "unlogged"])
+def test_a_loss_under_a_quorum_is_blamed_on_the_backend_only_if_nothing_else_explains_it(own_cluster, history):
+    own_cluster.synchronous("ANY", 1)
+    stale, freshest = own_cluster.replicas()
+    with serve(own_cluster) as backend:
+        if history == "unlogged":
+            backend.node.sql(f"ALTER TABLE {TABLE} SET UNLOGGED")
+        session = backend.sessions[backend.node.name] = backend.node.connect()
+        with labkit.background_load(own_cluster, backend.register(key="uuid"), vus=2, think_s=0.02) as writes:
+            backend.wait_for(5)
+            if history == "async for a while":
+                own_cluster.synchronous("async")
+                own_cluster.synchronous("ANY", 1)
+            stale.disconnect()
+            backend.wait_for(5)
+            with backend.lock:
+                session.execute("SET synchronous_commit = local")
+            freshest.disconnect()
+            backend.wait_for(10)
+            backend.node.kill()
+    if history == "fresher one is down":
+        freshest.kill()
+    node = stale if history in ("stale", "fresher one is down") else freshest
+    # A replica cannot read an unlogged table.
+    audits = [] if history == "unlogged" else [labkit.audit(writes.run, on=node, table=TABLE, column="Uuid")]
+    node.promote()
+    audits.append(labkit.audit(writes.run, on=node, table=TABLE, column="Uuid"))
+    assert audits[-1].lost == len(backend.acknowledged) - len(node.sql(f"SELECT id FROM {TABLE}")) > 0
+    texts = [*map(str, audits), writes.run.answer.says, loss_report.summarize_losses({"ANY 1": writes.run}, [], "")]
+    assert {"before COMMIT" in text for text in texts} == {history == "freshest"}
 
 
 def test_the_kill_of_a_replica_excuses_no_response_without_a_key(own_cluster):

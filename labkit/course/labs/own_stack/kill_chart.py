@@ -13,16 +13,16 @@ from labkit.results.store import Run
 
 
 def plot_acknowledged_writes(run: Run, title: str) -> Figure:
-    """Plot the acknowledged writes and the errors per second. A successful response without a key is an error."""
+    """Plot the acknowledged writes and the errors per second. A success that acknowledges nothing is an error."""
     figure = side_by_side({title: run}, ["throughput", "errors"])
     writes_axes, errors_axes = figure.axes
     middles_s = np.asarray(writes_axes.lines[0].get_xdata(), float)
     width_s, successes = 2 * middles_s[0], tabulate_successes(run)
     edges_s = width_s * np.arange(len(middles_s) + 1)
     response_s, is_acknowledged = successes["second"] + successes["latency_ms"] / 1000, successes["is_acknowledged"]
-    acknowledged, keyless = (np.histogram(response_s[rows], edges_s)[0] for rows in (is_acknowledged, ~is_acknowledged))
+    acknowledged, failed = (np.histogram(response_s[rows], edges_s)[0] for rows in (is_acknowledged, ~is_acknowledged))
     _replace_line(writes_axes, acknowledged / width_s)
-    _replace_line(errors_axes, np.asarray(errors_axes.lines[0].get_ydata(), float) + keyless / width_s)
+    _replace_line(errors_axes, np.asarray(errors_axes.lines[0].get_ydata(), float) + failed / width_s)
     writes_axes.set_ylabel("acknowledged\nwrites/s")
     return figure
 

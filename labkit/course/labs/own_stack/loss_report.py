@@ -17,11 +17,6 @@ from labkit.results.store import Run
 _NO_COMMIT_AT_RISK = (
     "With {modes}, no commit was seen at risk (waiting in `SyncRep`) before the kill, so losing no row proves nothing."
 )
-_LOST_WITHOUT_WAITING = (
-    "With {modes}, no commit was seen waiting in `SyncRep` before the kill. Synchronous replication does not protect "
-    "the commits of a session that sets `synchronous_commit` to `local` or `off`, or a commit whose wait was "
-    "cancelled."
-)
 NO_LOSS_WARNING = "**Warning: the homework needs an experiment that loses rows.**"
 
 
@@ -63,6 +58,7 @@ def answer_losses(kills: Mapping[str, Run], modes: Sequence[str], since: str) ->
     for mode, run in audited.items():
         name = kill_finding.name_mode(mode) if mode in ("async", "keep") else f"`{mode}`"
         name += " (in a separate run)" if get_start(run) < since else ""
+        name += " (the backend did not wait for a replica)" if _has_skipped_wait(run) else ""
         by_outcome["acknowledged rows" if _has_lost_rows(run) else "none"].append(name)
     if not by_outcome["acknowledged rows"]:
         by_outcome = {"no acknowledged row": by_outcome["none"]}
@@ -84,7 +80,14 @@ def summarize_losses(kills: Mapping[str, Run], modes: Sequence[str], since: str)
         return " ".join(missing)
     clauses = [_describe_loss(run, mode, is_separate=get_start(run) < since) for mode, run in audited.items()]
     kill = "With all replicas disconnected, killing the primary" if _were_isolated(audited) else "Killing the primary"
-    return " ".join([f"{kill} lost {', and '.join(clauses)}.", *_describe_isolated_commits(audited), *missing])
+    losses = f"{kill} lost {', and '.join(clauses)}."
+    return " ".join([losses, *_describe_causes(audited), *_describe_isolated_commits(audited), *missing])
+
+
+def _describe_causes(kills: Mapping[str, Run]) -> list[str]:
+    """Name the modes whose audits blame the backend for the loss, in one sentence; in none if there are none."""
+    names = [kill_finding.name_mode(mode) for mode, run in kills.items() if _has_skipped_wait(run)]
+    return [f"With {join_with_and(names)}, {stored_audits.SKIPPED_WAIT_CAUSE}."] if names else []
 
 
 def _describe_loss(run: Run, mode: str, *, is_separate: bool) -> str:
@@ -109,8 +112,8 @@ def _were_isolated(kills: Mapping[str, Run]) -> bool:
 
 def _describe_isolated_commits(runs: Mapping[str, Run]) -> list[str]:
     """Say what each mode's commits did after the last disconnection, and name the kills at which none waited."""
-    has_lost = {f"`{mode}`": _has_lost_rows(run) for mode, run in runs.items() if _had_no_waiting_commit(run, mode)}
-    if has_lost:  # "Synchronous commits stopped" would contradict the sentence on these modes.
+    without_waits = {mode: run for mode, run in runs.items() if _had_no_waiting_commit(run, mode)}
+    if without_waits:  # "Synchronous commits stopped" would not be true of these modes.
         runs = {mode: run for mode, run in runs.items() if mode == "async"}
     clauses = [
         f"{'asynchronous' if mode == 'async' else 'synchronous'} commits {verdict}"
@@ -118,16 +121,8 @@ def _describe_isolated_commits(runs: Mapping[str, Run]) -> list[str]:
         if (verdict := kill_finding.judge_isolated_commits(run, mode))
     ]
     sentences = [f"Without a replica, {', and '.join(dict.fromkeys(clauses))}."] if clauses else []
-    return sentences + _explain_missing_waits(has_lost)
-
-
-def _explain_missing_waits(has_lost: Mapping[str, bool]) -> list[str]:
-    """Say what a synchronous kill without a waiting commit shows, which depends on whether that mode lost rows."""
-    sentences = []
-    if untested := [mode for mode, lost in has_lost.items() if not lost]:
+    if untested := [f"`{mode}`" for mode, run in without_waits.items() if not _has_lost_rows(run)]:
         sentences.append(_NO_COMMIT_AT_RISK.format(modes=join_with_and(untested)))
-    if unprotected := [mode for mode, lost in has_lost.items() if lost]:
-        sentences.append(_LOST_WITHOUT_WAITING.format(modes=join_with_and(unprotected)))
     return sentences
 
 
@@ -140,6 +135,11 @@ def _had_no_waiting_commit(run: Run, mode: str) -> bool:
 
 def _has_lost_rows(run: Run) -> bool:
     return bool(run.audits().query("leading")["lost"].any())
+
+
+def _has_skipped_wait(run: Run) -> bool:
+    leading = stored_audits.find_leading_audit(stored_audits.read_audits(run.path))
+    return leading is not None and leading.skipped_wait
 
 
 def _ended_without_promotion(run: Run) -> bool:
