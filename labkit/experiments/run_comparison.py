@@ -20,7 +20,14 @@ from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import compare as comparison_statistics
 from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.compare import METRICS
-from labkit.analysis.statistics.run_pairing import RowKey, RowPair, RunRow, explain_duplicate_run, pair_rows
+from labkit.analysis.statistics.run_pairing import (
+    RowKey,
+    RowPair,
+    RunRow,
+    explain_duplicate_run,
+    explain_nothing_in_common,
+    pair_rows,
+)
 from labkit.errors import BadInput
 from labkit.experiments.run_analysis_methods import describe_lost_rows
 from labkit.results.checkers import completeness
@@ -87,9 +94,10 @@ def compare(
     requests_per_s, p99_ms, rto_ms, lost and others. If baseline and candidate each have a single arm, as failover runs
     do, the two arms are compared even if they differ. Otherwise a warning names the arms that a run lacks.
 
-    If the baseline or the candidate mixes numbers of virtual users, as a concurrency sweep does, each number that both
-    have gets its own row, given in the column vus. A warning names any other difference among runs that count as
-    repetitions.
+    Only runs with the same script text, users, rate and connections are repetitions. If the baseline or the candidate
+    mixes values of one of these, as a concurrency sweep does, each value that both have gets its own row, given in the
+    column checksum, vus, rate or connections. Otherwise the two may differ in these, and one script is compared with
+    another. A warning names any other difference among repetitions.
 
     Columns:
         workload, arm: str.
@@ -100,7 +108,7 @@ def compare(
         unit: str, what counts as one repetition for these limits: "run" or "round".
         n: int, the number of repetitions in the baseline or the candidate, whichever has fewer.
 
-    If both have three or more runs with a row's number of users, the unit is "run" and the limits are a 95 % confidence
+    If both have three or more repetitions of a row, the unit is "run" and the limits are a 95 % confidence
     interval, which does not pair the runs; `tables.side_by_side(paired=True)` does. With fewer, the unit is
     "round" (a round, a batch of turns or a trial), and a warning says that the limits exclude the noise between runs.
 
@@ -116,7 +124,7 @@ def compare(
     _check_comparable(baseline, candidate)
     comparison = _Comparison(baseline, candidate)
     if not comparison.pairs:
-        raise BadInput(f"{', '.join(run.id for run in comparison.runs)} have no workload and arm in common")
+        raise BadInput(explain_nothing_in_common(comparison.runs))
     for message in comparison.list_warnings():
         warnings.warn(message, stacklevel=_find_caller_stacklevel())
     rows = [comparison.build_row(pair, metric) for metric in comparison.list_metrics() for pair in comparison.pairs]
@@ -147,7 +155,7 @@ class _Comparison:
         by_run = all(map(self._has_enough_runs, self.pairs))
         return [
             *self._list_missing_arm_warnings(),
-            *_list_unmatched_user_warnings(self._all_pairs),
+            *_list_unmatched_load_warnings(self._all_pairs),
             *_list_non_repetition_warnings(self.pairs),
             *_list_interval_warnings(self._list_distrust_reasons(by_run), by_run),
         ]
@@ -167,7 +175,7 @@ class _Comparison:
         return {"metric": metric, **pair.to_columns(), **change, "unit": "run" if by_run else "round"}
 
     def _has_enough_runs(self, pair: _TablePair) -> bool:
-        count = pair.repetitions if pair.is_split else min(len(self._baseline), len(self._candidate))
+        count = pair.repetitions if pair.split_by else min(len(self._baseline), len(self._candidate))
         return count >= intervals.MIN_ROUNDS
 
     def _read_round_values(self, rows: Sequence[RunRow[pd.DataFrame]], metric: str) -> intervals.Vector:
@@ -234,10 +242,9 @@ def _list_interval_warnings(distrust_reasons: Sequence[str], by_run: bool) -> li
     return [] if by_run else [too_few_runs]
 
 
-def _list_unmatched_user_warnings(pairs: Sequence[_TablePair]) -> list[str]:
-    rows = [pair.rows[0] for pair in pairs if pair.is_split and not pair.is_matched]
-    unmatched = "; ".join(_describe_row(row.key.workload, row.key.arm, row.vus) for row in rows)
-    return [f"Not compared, because only the baseline or the candidate has them: {unmatched}."] if rows else []
+def _list_unmatched_load_warnings(pairs: Sequence[_TablePair]) -> list[str]:
+    unmatched = "; ".join(pair.format_label() for pair in pairs if pair.split_by and not pair.is_matched)
+    return [f"Not compared, because only the baseline or the candidate has them: {unmatched}."] if unmatched else []
 
 
 def _list_non_repetition_warnings(pairs: Sequence[_TablePair]) -> list[str]:

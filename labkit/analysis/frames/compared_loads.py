@@ -12,7 +12,7 @@ import pandas as pd
 
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.formatting import arm_label
-from labkit.analysis.frames import node_time_series, request_stats, request_table, solo_readings
+from labkit.analysis.frames import block_timeline, node_time_series, request_stats, request_table, solo_readings
 from labkit.analysis.frames.measured_blocks import (
     MeasuredBlock,
     group_blocks_by_workload_and_arm,
@@ -20,7 +20,8 @@ from labkit.analysis.frames.measured_blocks import (
     list_result_blocks,
 )
 from labkit.analysis.frames.row_helpers import filter_rows
-from labkit.analysis.statistics import intervals, run_pairing
+from labkit.analysis.statistics import intervals
+from labkit.analysis.statistics.load_conditions import Conditions, read_conditions
 from labkit.errors import RunNotFound
 from labkit.results.run_selection import RunReference, open_run
 from labkit.results.schema import LoadBlock
@@ -47,6 +48,8 @@ class ComparedLoad:
     """The loads of the single runs, if this one pools several; `run` is then the first."""
     is_paired: bool = False
     """Whether each repetition was measured next to the one at the same position in the compared loads."""
+    step: float = 0.0
+    """The number of users, if this is one step of a concurrency sweep."""
 
     @property
     def single_loads(self) -> Sequence[ComparedLoad]:
@@ -57,15 +60,23 @@ class ComparedLoad:
         return [load.run for load in self.single_loads]
 
     @property
-    def vus(self) -> float:
-        """The configured number of virtual users; 0 if the load has none."""
-        return run_pairing.get_configured_users(self.run)
+    def conditions(self) -> Conditions:
+        return read_conditions(self.run, self.step)
+
+    @cached_property
+    def problems(self) -> list[str]:
+        """The reasons why the load's runs are not valid."""
+        return [problem for run in self.runs for problem in run.answer.problems]
 
     def list_blocks(self) -> list[LoadBlock]:
         """List the blocks behind the figures. One HTTP request of a mix gets those of the whole mix."""
         with_loads = [run for run in self.runs if _has_load_blocks(run)]
         blocks = [block for run in with_loads for block in list_result_blocks(run) if block.arm == self.arm]
+        blocks = [block for block in blocks if self.is_in_step(block)]
         return [block for block in blocks if block.workload == self.workload] or blocks
+
+    def is_in_step(self, block: LoadBlock) -> bool:
+        return not self.step or block.vus == self.step
 
     @cached_property
     def samples(self) -> pd.DataFrame:
@@ -73,6 +84,9 @@ class ComparedLoad:
         if self.repetitions:
             return pd.concat([load.samples for load in self.repetitions], ignore_index=True)
         rows = filter_rows(node_time_series.by_node(self.run), workload=self.workload, arm=self.arm)
+        if self.step:
+            spans = [(block.begins_s, block.begins_s + block.measured_s) for block in find_measured_blocks(self)]
+            rows = pd.concat(rows[rows["second"].between(*span, inclusive="right")] for span in spans)
         return rows[rows["role"] != "subscriber"]
 
     @cached_property
@@ -104,6 +118,11 @@ class ComparedLoad:
         return solo_readings.was_measured_in_turns(self.run, self.workload)
 
 
+def is_valid(load: ComparedLoad) -> bool:
+    """Return whether all runs of a load are valid. Tables and findings give no change for any other load."""
+    return not load.problems
+
+
 def open_titled_runs(runs: TitledRuns) -> list[tuple[str, Run]]:
     """Open one run, a list or a dict of runs. A run's title is its key in the dict, or else its label."""
     if isinstance(runs, Mapping):
@@ -121,14 +140,14 @@ def _open_single_run(reference: Any) -> Run:
 
 
 def list_loads(run: Run) -> list[ComparedLoad]:
-    """List a run's workloads on each arm, followed by the single requests of an HTTP mix."""
-    figures = _tabulate_request_figures(run).reindex(columns=["workload", "arm", *REQUEST_METRICS])
-    return [
-        ComparedLoad(
-            run, workload, arm, dict(zip(REQUEST_METRICS, map(float, values), strict=True)), arm, arm_label(arm)
-        )
-        for workload, arm, *values in figures.drop_duplicates(["workload", "arm"]).itertuples(index=False)
-    ]
+    """List a run's workloads on each arm and at each step of a sweep, followed by the requests of an HTTP mix."""
+    keys = ["workload", "arm", "step"]
+    figures = _tabulate_request_figures(run).reindex(columns=[*keys, *REQUEST_METRICS]).fillna({"step": 0.0})
+    loads = []
+    for workload, arm, step, *values in figures.drop_duplicates(keys).itertuples(index=False):
+        by_metric = dict(zip(REQUEST_METRICS, map(float, values), strict=True))
+        loads.append(ComparedLoad(run, workload, arm, by_metric, arm, arm_label(arm), step=step))
+    return loads
 
 
 def pool_loads(loads: Sequence[ComparedLoad], *, paired: bool) -> ComparedLoad:
@@ -151,7 +170,8 @@ def find_measured_blocks(load: ComparedLoad) -> Sequence[MeasuredBlock]:
     if not _has_load_blocks(load.run):
         return []
     groups = group_blocks_by_workload_and_arm(load.run)
-    return next((blocks for workload, arm, blocks in groups if (workload, arm) == (load.workload, load.arm)), [])
+    of_arm = next((blocks for workload, arm, blocks in groups if (workload, arm) == (load.workload, load.arm)), [])
+    return [block for block in of_arm if load.is_in_step(block.facts)]
 
 
 def _has_load_blocks(run: Run) -> bool:
@@ -159,6 +179,8 @@ def _has_load_blocks(run: Run) -> bool:
 
 
 def _tabulate_request_figures(run: Run) -> pd.DataFrame:
+    if block_timeline.is_concurrency_sweep(run):
+        return request_stats.tabulate_sweep_steps(run).rename(columns={"vus": "step"})
     if _has_load_blocks(run):
         return pd.concat([request_stats.headline(run), request_stats.tabulate_by_request_name(run)])
     loads = node_time_series.per_second(run)[["workload", "arm"]].drop_duplicates()

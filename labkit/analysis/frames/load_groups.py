@@ -10,13 +10,18 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
-from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames import compared_loads, node_time_series, request_table
 from labkit.analysis.frames.compared_loads import NO_NODE, REQUEST_METRICS, ComparedLoad
 from labkit.analysis.frames.request_stats import NOT_SENT
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.metric_definitions import METRICS
 from labkit.analysis.statistics import run_pairing
+from labkit.analysis.statistics.load_conditions import (
+    CONDITION_NAMES,
+    Conditions,
+    describe_conditions,
+    split_into_repetitions,
+)
 from labkit.errors import BadInput
 from labkit.results.checkers import completeness
 from labkit.results.run_selection import RunReference, open_run
@@ -40,16 +45,16 @@ class TitledList(NamedTuple):
 class LoadGroup:
     """The loads of one workload, one for each column, beginning with the baseline.
 
-    `vus` is set if the workload has a group for each number of users. It is 0 for a load without users.
+    `conditions` distinguish the group from others of the same workload, such as those with other numbers of users.
     """
 
     workload: str
     loads: Sequence[ComparedLoad]
-    vus: float | None = None
+    conditions: Conditions
 
     @property
     def name(self) -> str:
-        return f"{self.workload}, {format_quantity(round(self.vus), 'user')}" if self.vus else self.workload
+        return ", ".join([self.workload, *describe_conditions(self.conditions)])
 
     def is_in_brief(self, node: str, metric: str) -> bool:
         """Return whether `brief=True` keeps a figure."""
@@ -66,8 +71,9 @@ def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False
 
     Args:
         runs: a dict of titles, each with a run or a list of runs; a list of runs, each of which gets a column; or one
-            run. Run names also work, and a label means its newest run. In a title's list, the runs of one workload and
-            one number of users are repetitions. Their request figures are geometric means, as in `labkit.compare`.
+            run. Run names also work, and a label means its newest run. In a title's list, only runs with the same
+            workload, script text, users, rate and connections are repetitions. Their request figures are geometric
+            means, as in `labkit.compare`.
         paired: whether the lists were measured in alternating pairs, so that their n-th runs belong together. The
             request figures then cover all requests of the repetitions, and the errors are their total.
         brief: keep only the requests, the primary's CPU, load, memory, disk and connections, and the CPU of the other
@@ -76,7 +82,8 @@ def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False
     The columns are:
 
     - workload (str). Each HTTP request of a mix also has rows of its own, without resources.
-    - vus (float), only if a list mixes numbers of users. Each number then has its own rows.
+    - checksum (str, of a script's text), vus, rate, connections (float): only if a list or a sweep mixes their values,
+      or if several values have two or more columns each. Each value then has its own rows.
     - node (str): the primary first, then the other servers and containers; "" for the figures of the requests.
     - metric (str): a column of `run.table()` or `run.resources()`.
     - one column (float) for each arm or title; NaN if the figure was not measured.
@@ -86,16 +93,20 @@ def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False
     repetition is listed twice, or if paired lists differ in length.
     """
     groups, rows = group_loads(open_titled_lists(runs), paired=paired), []
-    has_users = any(group.vus is not None for group in groups)
+    names = _list_condition_columns([group.conditions for group in groups])
     for group in groups:
         keys = [(NO_NODE, metric) for metric in REQUEST_METRICS]
         keys += itertools.product(compared_loads.list_nodes(group.loads), node_time_series.NODE_METRICS)
-        users = {"vus": group.vus or group.loads[0].vus or None} if has_users else {}
+        conditions = {name: group.conditions.get(name) or group.loads[0].conditions[name] or None for name in names}
         for node, metric in keys:
             if not brief or group.is_in_brief(node, metric):
                 figures = {load.column: load.read_figure(node, metric) for load in group.loads}
-                rows.append({"workload": group.workload, **users, "node": node, "metric": metric, **figures})
+                rows.append({"workload": group.workload, **conditions, "node": node, "metric": metric, **figures})
     return pd.DataFrame(rows)
+
+
+def _list_condition_columns(of_groups: Sequence[Conditions]) -> list[str]:
+    return [name for name in CONDITION_NAMES if any(conditions.get(name) for conditions in of_groups)]
 
 
 def open_titled_lists(runs: RunsByTitle) -> list[TitledList]:
@@ -120,12 +131,12 @@ def group_loads(lists: Sequence[TitledList], *, paired: bool = False) -> list[Lo
         by_workload = {" / ".join(by_workload): series}  # such as a query before and after it was rewritten
     if paired and (problems := list(_find_unpaired_series(by_workload))):
         raise BadInput(problems, subject="arguments")
-    splits_users = any(map(_mixes_users, series))
-    reserved = [*_KEY_COLUMNS, "change", *(["vus"] if splits_users else [])]
+    of_groups = [each for of_workload in by_workload.values() for each, _ in _split_series(of_workload, paired=False)]
+    reserved = [*_KEY_COLUMNS, "change", *_list_condition_columns(of_groups)]
     return [
         group
         for workload, of_workload in by_workload.items()
-        for group in _pool_by_users(
+        for group in _pool_repetitions(
             workload,
             _number_repeated_columns(of_workload, reserved),
             paired=paired and workload != NOT_SENT,  # only some runs of an HTTP mix have that row
@@ -190,21 +201,23 @@ def _number_repeated_columns(series: Sequence[_Series], reserved: Sequence[str])
     return numbered
 
 
-def _mixes_users(loads: _Series) -> bool:
-    return len({load.vus for load in loads}) > 1
+def _split_series(series: Sequence[_Series], *, paired: bool) -> list[tuple[Conditions, list[list[ComparedLoad]]]]:
+    """Split each series into repetitions. A pair stays together, under the conditions of the first mixed series."""
+    mixed = [loads for loads in series if any(load.conditions != loads[0].conditions for load in loads)]
+    if not (paired and mixed):
+        return split_into_repetitions(series, lambda load: load.conditions)
+    parts = split_into_repetitions([range(len(mixed[0]))], lambda position: mixed[0][position].conditions)
+    return [
+        (conditions, [[loads[position] for position in positions] for loads in series])
+        for conditions, (positions,) in parts
+    ]
 
 
-def _pool_by_users(workload: str, series: Sequence[_Series], *, paired: bool) -> list[LoadGroup]:
-    """Pool each series. If one mixes numbers of users, return a group for each number, as `run_pairing` does."""
-    if not any(map(_mixes_users, series)):
-        return [LoadGroup(workload, [compared_loads.pool_loads(loads, paired=paired) for loads in series])]
-    pooled: dict[float, list[ComparedLoad]] = {}
-    for loads in series:
-        # A pair stays together, under its baseline's number of users.
-        users = [load.vus for load in (series[0] if paired else loads)]
-        for vus in dict.fromkeys(users):
-            repetitions = [load for load, own in zip(loads, users, strict=True) if own == vus]
-            pooled.setdefault(vus, []).append(compared_loads.pool_loads(repetitions, paired=paired))
+def _pool_repetitions(workload: str, series: Sequence[_Series], *, paired: bool) -> list[LoadGroup]:
+    """Return a group for each set of conditions, with one pooled load for each series that has them."""
     # A group that lacks the baseline comes last, so that the columns keep the order of the titles.
-    order = sorted(pooled, key=lambda vus: (pooled[vus][0].column != series[0][0].column, vus))
-    return [LoadGroup(workload, pooled[vus], vus) for vus in order]
+    parts = sorted(_split_series(series, paired=paired), key=lambda part: not part[1][0])
+    return [
+        LoadGroup(workload, [compared_loads.pool_loads(loads, paired=paired) for loads in lists if loads], conditions)
+        for conditions, lists in parts
+    ]

@@ -17,9 +17,13 @@ def get_hit_ratio(run: Run) -> float:
     return float(run.parameters.get("hit_ratio") or 0)
 
 
+def _is_builtin_search(run: Run, workload: str) -> bool:
+    return workload.startswith(SEARCH_USERS) and not run.record.scripts
+
+
 def workload_label(run: Run, workload: str) -> str:
     """Return the name of a workload, with the hit ratio appended if it is a search."""
-    if not workload.startswith(SEARCH_USERS):
+    if not _is_builtin_search(run, workload):
         return workload
     hits = get_hit_ratio(run)
     return f"{workload}, {100 * hits:g} % hits" if hits else f"{workload}, no hits"
@@ -32,7 +36,7 @@ def with_workload_labels(run: Run, frame: pd.DataFrame) -> pd.DataFrame:
 
 def describe_hit_ratio(run: Run) -> list[str]:
     """Return a sentence about the hit ratio of the run's searches; an empty list if it has no searches."""
-    if not any(isinstance(block, LoadBlock) and block.workload.startswith(SEARCH_USERS) for block in run.blocks):
+    if not any(isinstance(block, LoadBlock) and _is_builtin_search(run, block.workload) for block in run.blocks):
         return []
     if hits := get_hit_ratio(run):
         return [f"{100 * hits:g} % of the {SEARCH_USERS} requests find a user; in the original report none did."]

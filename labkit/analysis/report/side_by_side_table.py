@@ -28,7 +28,6 @@ from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.node_time_series import NODE_METRICS
 from labkit.analysis.frames.outside_backend import list_measured_backends
 from labkit.analysis.metric_definitions import METRICS, MetricDefinition, TableRow
-from labkit.analysis.report.sweep_note import describe_user_sweep
 from labkit.analysis.report.table_with_notes import TableWithNotes
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries.load_comparison import Change, LoadComparison, estimate_change
@@ -77,8 +76,9 @@ def _build_table_metric(metric: MetricDefinition, row: TableRow) -> TableMetric:
 
 
 ERRORS = TableMetric("errors", "errors", near_zero=math.inf)  # A count grows with the length of the test.
+_THROUGHPUT = TableMetric("requests_per_s", "per second")
 _REQUEST_METRICS = (
-    TableMetric("requests_per_s", "per second"),
+    _THROUGHPUT,
     *(TableMetric(f"{name}_ms", name, "ms") for name in ("p50", "p90", "p99")),
     ERRORS,
 )
@@ -116,7 +116,12 @@ class _Row:
         """Whether the arms had these memory or connections in common."""
         return any(load.is_shared_with_other_arms(self.node, self.metric.column) for load in self.loads)
 
-    def format_value(self, load: ComparedLoad) -> str:
+    def format_cell(self, load: ComparedLoad) -> str:
+        """Format a load's figure. The first row marks an invalid load: other workloads may share its column."""
+        text = self._format_value(load)
+        return f"{text} (not valid)" if self.metric is _THROUGHPUT and not compared_loads.is_valid(load) else text
+
+    def _format_value(self, load: ComparedLoad) -> str:
         value = self.metric.read_value(load, self.node)
         if math.isnan(value):
             return _NOT_MEASURED
@@ -142,14 +147,14 @@ def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False
         labkit.tables.side_by_side({"primary only": before, "replicas": after}, brief=True).to_markdown()
 
     The arguments and the figures are as in `frames.side_by_side`. The rows are indexed by workload, node and metric. If
-    a list mixes numbers of users, the workload reads like "get-user, 10 users". Each change is relative to the
-    workload's first column, and a baseline near zero gets no percentage.
+    a workload has several groups of rows, it reads like "get-user, 10 users". Each change is relative to the group's
+    first column. A baseline near zero gets no percentage. An invalid load is marked, and gets no change.
 
     The changes of throughput and latency have a 95 % confidence interval between the arms of one run, and between lists
     of three or more repetitions. It is that of `labkit.compare`, or with `paired` that of the pairs' ratios.
 
     Notes below the table, which are also in `attrs["notes"]`, give each run's warnings, any difference in users, rate
-    or connections, and the reason for each figure that was not measured. An invalid run is shown, and named there.
+    or connections, and the reason for each figure that was not measured.
 
     `to_markdown()` returns the table with its notes, for a README. With arguments, it is pandas' method, which needs
     the package tabulate. Raises BadInput as `frames.side_by_side` does.
@@ -174,7 +179,6 @@ def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False
         *comparison.describe_differing_conditions(),
         *comparison.describe_unused_runs(),
         *baseline,
-        *describe_user_sweep(runs, comparison.groups),
         *_describe_backends(comparison.runs),
         *_describe_pooling(comparison.groups),
         *table.attrs["notes"],
@@ -218,7 +222,7 @@ def _list_rows(groups: Sequence[LoadGroup], *, brief: bool) -> Iterator[_Row]:
 def _build_table(rows: Sequence[_Row]) -> TableWithNotes:
     shown = [row for row in rows if not (row.metric.omit_if_missing and row.is_missing)]
     index = pd.MultiIndex.from_tuples([(row.workload, row.subject, row.metric.label) for row in shown])
-    values = pd.DataFrame([{load.heading: row.format_value(load) for load in row.loads} for row in shown], index)
+    values = pd.DataFrame([{load.heading: row.format_cell(load) for load in row.loads} for row in shown], index)
     changes = pd.DataFrame([_format_changes(row) for row in shown], index)
     table = TableWithNotes(pd.concat([values, changes], axis="columns").fillna(""))
     notes = dict([*_describe_intervals(rows), *(note for row in rows for note in _describe_method(row))])
@@ -237,6 +241,7 @@ def _format_changes(row: _Row) -> dict[str, str]:
 
 def _describe_intervals(rows: Sequence[_Row]) -> list[_Note]:
     changes = [row.estimate_change(load) for row in rows if row.node == NO_NODE for load in row.loads[1:]]
+    changes = [change for change in changes if change.is_comparable]
     if kinds := dict.fromkeys(change.kind for change in changes if change.kind):
         sources = ", or from ".join(kind.value for kind in kinds)
         return [_Note(f"Parentheses hold the 95 % confidence interval of a change. It comes from {sources}.", "CI")]
@@ -294,8 +299,8 @@ def _describe_method(row: _Row) -> Iterator[_Note]:
 
 
 def _describe_counted_requests(runs: Sequence[Run]) -> Iterator[str]:
-    if any(run.experiment in ("concurrency-sweep", "max-throughput") for run in runs):
-        yield "The figures pool all request rates or numbers of users of a run."
+    if any(run.experiment == "max-throughput" for run in runs):
+        yield "The figures pool all request rates of a run."
     if any(isinstance(run.blocks[0], FailoverBlockBase) for run in runs):
         yield "Throughput and latency are those before the fault."
 
@@ -304,7 +309,7 @@ def _explain_missing_figures(rows: Sequence[_Row]) -> list[str]:
     """Return a sentence for each reason, with the metrics that it concerns."""
     names_by_reason: dict[str, dict[str, None]] = {}
     for row in rows:
-        name = "requests" if row.metric.column == "requests_per_s" else row.metric.name
+        name = "requests" if row.metric is _THROUGHPUT else row.metric.name
         for load in row.list_unmeasured_loads():
             names_by_reason.setdefault(_explain_missing_row(load, row), {})[name] = None
     return [f"Not measured: {join_with_and(names)} ({reason})." for reason, names in names_by_reason.items()]

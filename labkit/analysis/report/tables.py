@@ -211,7 +211,7 @@ def two_runs(a: RunGroup, b: RunGroup) -> pd.DataFrame:
                 row = dict(zip(names, map(format_measurement, (change.baseline, change.other)), strict=True))
                 row["difference"] = format_percent_one_decimal(change.relative)
                 row["95 % interval"] = format_percent_interval(change.relative_low, change.relative_high)
-            rows[pair.key.workload, pair.format_arm_and_users(), label] = row
+            rows[pair.workload, pair.format_arm_and_conditions(), label] = row
     return pd.DataFrame.from_dict(rows, orient="index").fillna("")
 
 

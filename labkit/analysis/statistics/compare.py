@@ -28,7 +28,14 @@ from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.request_stats import compute_latency_distribution, compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import intervals
-from labkit.analysis.statistics.run_pairing import RowKey, RowPair, explain_duplicate_run, pair_rows
+from labkit.analysis.statistics.load_conditions import CHECKSUM, CONDITION_NAMES, compute_script_checksum
+from labkit.analysis.statistics.run_pairing import (
+    RowKey,
+    RowPair,
+    explain_duplicate_run,
+    explain_nothing_in_common,
+    pair_rows,
+)
 from labkit.analysis.statistics.server_differences import list_server_differences
 from labkit.errors import BadInput, RunUnreadable
 from labkit.results import run_selection
@@ -290,8 +297,7 @@ def runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = METRICS) -> pd.DataF
     is inconclusive. baseline and other are geometric means over the runs, and the intervals come from
     `intervals.unpaired_ratio`.
 
-    Arms and numbers of users are paired as in `labkit.compare`. With a row for each number of users, there is also the
-    column vus (float).
+    Runs are paired as in `labkit.compare`, which also describes the columns checksum, vus, rate and connections.
     """
     pairs = list_compared_pairs(a, b)
     rows = [
@@ -299,8 +305,8 @@ def runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = METRICS) -> pd.DataF
         for pair in pairs
         for metric, change in compare_row_pair(pair, metrics).items()
     ]
-    users = ["vus"] if any(pair.vus for pair in pairs) else []
-    return pd.DataFrame(rows, columns=["workload", "arm", *users, "against", "metric", *COMPARISON_COLUMNS])
+    conditions = [name for name in CONDITION_NAMES if any(name in pair.conditions for pair in pairs)]
+    return pd.DataFrame(rows, columns=["workload", "arm", *conditions, "against", "metric", *COMPARISON_COLUMNS])
 
 
 def compare_row_pair(pair: BlockPair, metrics: Sequence[str] = METRICS) -> dict[str, MetricChange]:
@@ -323,7 +329,7 @@ def pair_blocks(a: RunGroup, b: RunGroup) -> list[BlockPair]:
 def list_compared_pairs(a: RunGroup, b: RunGroup) -> list[BlockPair]:
     """Return the pairs that a report shows. If some arms were measured in every run, the other arms are omitted."""
     matched = [pair for pair in pair_blocks(a, b) if pair.is_matched]
-    if any(pair.vus for pair in matched):
+    if any(pair.split_by or pair.key.step for pair in matched):
         return matched
     in_every_run = [pair for pair in matched if len(pair.rows) == len(a) + len(b)]
     return in_every_run or matched
@@ -399,7 +405,16 @@ def parameters(a: RunGroup, b: RunGroup) -> pd.DataFrame:
         {"parameter": entry.thing, "A": " or ".join(entry.a), "B": " or ".join(entry.b)}
         for entry in list_server_differences(a, b)
     ]
-    return pd.DataFrame([*rows, *_list_connection_differences(a, b)], columns=["parameter", "A", "B"], dtype=object)
+    rows += [*_list_script_differences(a, b), *_list_connection_differences(a, b)]
+    return pd.DataFrame(rows, columns=["parameter", "A", "B"], dtype=object)
+
+
+def _list_script_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any]]:
+    """List the checksums of the scripts, if their text differs despite an equal `workload` parameter."""
+    first, second = (dict.fromkeys(filter(None, map(compute_script_checksum, group))) for group in (a, b))
+    if len({run.parameters.get("workload") for run in (*a, *b)}) > 1 or len(first | second) < 2:
+        return []
+    return [{"parameter": f"script {CHECKSUM}", "A": " or ".join(first), "B": " or ".join(second)}]
 
 
 def _list_connection_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any]]:
@@ -495,7 +510,7 @@ def check_comparable(a: RunGroup, b: RunGroup) -> None:
 
     - A or B is empty.
     - More than two runs are given and one of them appears twice, even as a copy in another folder.
-    - The runs are from different experiments, or share no workload and arm.
+    - The runs are from different experiments, or have no load in common.
 
     Raises RunUnreadable if the experiment is not in `COMPARABLE_EXPERIMENTS`.
     """
@@ -518,4 +533,4 @@ def check_comparable(a: RunGroup, b: RunGroup) -> None:
             f"measure: {', '.join(COMPARABLE_EXPERIMENTS)}"
         )
     if not list_compared_pairs(a, b):
-        raise BadInput(f"{', '.join(run.id for run in all_runs)} have no workload and arm in common")
+        raise BadInput(explain_nothing_in_common(all_runs))

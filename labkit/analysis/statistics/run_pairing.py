@@ -7,12 +7,17 @@ for a row, and computes its own confidence interval.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Generic, NamedTuple, TypeVar
 
-from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.statistics.load_conditions import (
+    Conditions,
+    describe_conditions,
+    read_conditions,
+    split_into_repetitions,
+)
 from labkit.results.store import Run
 
 T = TypeVar("T")
@@ -34,17 +39,6 @@ class RunRow(Generic[T]):
     key: RowKey
     data: T
 
-    @property
-    def vus(self) -> float:
-        """The configured number of virtual users; 0 if the load has none, as at a fixed rate."""
-        return float(self.key.step) or get_configured_users(self.run)
-
-
-def get_configured_users(run: Run) -> float:
-    """Return a run's parameter `vus`; 0 if it has no single number of users."""
-    users = run.parameters.get("vus")
-    return float(users) if isinstance(users, int | float) else 0.0
-
 
 @dataclass(frozen=True)
 class RowPair(Generic[T]):
@@ -53,7 +47,7 @@ class RowPair(Generic[T]):
     key: RowKey  # the baseline's key; the candidate's if the baseline lacks the workload or arm
     before: list[RunRow[T]]
     after: list[RunRow[T]]
-    is_split: bool = False  # whether runs with other numbers of users were moved to pairs of their own
+    split_by: Conditions = field(default_factory=dict)  # set if runs with other conditions have pairs of their own
 
     @property
     def rows(self) -> list[RunRow[T]]:
@@ -84,26 +78,27 @@ class RowPair(Generic[T]):
         return list(dict.fromkeys(row.key.arm for row in self.rows))
 
     @property
-    def is_per_user_count(self) -> bool:
-        """Whether the number of users distinguishes this pair from others of the same workload and arm."""
-        return self.is_split or self.key.step > 0
+    def workload(self) -> str:
+        """The baseline's workload, followed by the candidate's if it is another."""
+        return " → ".join(dict.fromkeys(row.key.workload for row in self.rows))
 
     @property
-    def vus(self) -> float | None:
-        """The number of users, if the pair `is_per_user_count` and its load has users."""
-        return (self.rows[0].vus or None) if self.is_per_user_count else None
+    def conditions(self) -> Conditions:
+        """The conditions that distinguish this pair from others of the same workload and arm."""
+        step = {"vus": float(self.key.step)} if self.key.step else {}
+        return {name: value for name, value in {**self.split_by, **step}.items() if value}
 
     def to_columns(self) -> dict[str, str | float]:
-        """Return the columns that identify this pair in a DataFrame: workload, arm and, where needed, vus."""
-        columns: dict[str, str | float] = {"workload": self.key.workload, "arm": " → ".join(self.arms)}
-        if self.vus:
-            columns["vus"] = self.vus
-        return columns
+        """Return the columns that identify this pair in a DataFrame: workload, arm and its `conditions`."""
+        return {"workload": self.workload, "arm": " → ".join(self.arms), **self.conditions}
 
-    def format_arm_and_users(self) -> str:
+    def format_arm_and_conditions(self) -> str:
         """Return a label such as `replicas`, or `primary alone → replicas, 4 users`."""
-        label = " → ".join(map(arm_label, self.arms))
-        return f"{label}, {format_quantity(round(self.vus), 'user')}" if self.vus else label
+        return ", ".join([" → ".join(map(arm_label, self.arms)), *describe_conditions(self.conditions)])
+
+    def format_label(self) -> str:
+        """Return a label such as `get-user, replicas, 4 users`."""
+        return f"{self.workload}, {self.format_arm_and_conditions()}"
 
 
 def pair_rows(
@@ -113,19 +108,20 @@ def pair_rows(
     *,
     across_workloads: bool = False,
 ) -> list[RowPair[T]]:
-    """Pair the rows of baseline and candidate by workload, arm and number of users, in the baseline's order.
+    """Pair the rows of baseline and candidate by workload, arm and conditions, in the baseline's order.
 
     - If baseline and candidate have one arm each, the two arms are paired even if they differ.
-    - With `across_workloads`, the same holds for two single rows of different workloads.
-    - Runs are kept apart by their number of users only if the baseline or the candidate mixes several numbers.
+    - The same holds for two single rows of different scripts, and with `across_workloads` of any workloads.
+    - Runs are kept apart by a condition, such as their users, only if the baseline or the candidate mixes its values.
 
     Every row is in exactly one pair. A row without a counterpart is in a pair that is not `is_matched`.
     """
     before, after = _collect_rows(baseline, read_rows), _collect_rows(candidate, read_rows)
-    counterparts = _choose_counterparts(before, after, across_workloads)
+    are_scripts = all(run.record.scripts for run in (*baseline, *candidate))
+    counterparts = _choose_counterparts(before, after, across_workloads or are_scripts)
     pairs = [RowPair(key, rows, after.get(counterparts[key], [])) for key, rows in before.items()]
     pairs += [RowPair(key, [], rows) for key, rows in after.items() if key not in counterparts.values()]
-    return [part for pair in pairs for part in _split_by_users(pair)]
+    return [part for pair in pairs for part in _split_by_conditions(pair)]
 
 
 def _collect_rows(runs: Sequence[Run], read_rows: Callable[[Run], Mapping[RowKey, T]]) -> dict[RowKey, list[RunRow[T]]]:
@@ -146,19 +142,15 @@ def _choose_counterparts(
     return {key: key for key in before}
 
 
-def _split_by_users(pair: RowPair[T]) -> list[RowPair[T]]:
-    """Return one pair for each number of users, if the baseline or the candidate mixes several.
+def _split_by_conditions(pair: RowPair[T]) -> list[RowPair[T]]:
+    parts = split_into_repetitions([pair.before, pair.after], lambda row: read_conditions(row.run))
+    return [RowPair(pair.key, before, after, conditions) for conditions, (before, after) in parts]
 
-    If the two share no number of users, nothing would be left to compare. The pair then stays as it is, and
-    `compare.find_non_repetitions` reports its runs.
-    """
-    before = group_by(pair.before, lambda row: row.vus)
-    after = group_by(pair.after, lambda row: row.vus)
-    mixes_users = len(before) > 1 or len(after) > 1
-    would_lose_match = pair.is_matched and before.keys().isdisjoint(after)
-    if not mixes_users or would_lose_match:
-        return [pair]
-    return [RowPair(pair.key, before.get(vus, []), after.get(vus, []), is_split=True) for vus in sorted(before | after)]
+
+def explain_nothing_in_common(runs: Sequence[Run]) -> str:
+    """Return the error message for a baseline and a candidate without a matched pair."""
+    ids = ", ".join(run.id for run in runs)
+    return f"{ids} have no load in common; they are paired by workload, arm, script text, users, rate and connections"
 
 
 def explain_duplicate_run(one: Run, other: Run) -> str | None:

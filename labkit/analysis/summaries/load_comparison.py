@@ -13,7 +13,7 @@ from enum import Enum
 from labkit._internal import paths
 from labkit._internal.number_formatting import format_min_to_max, format_quantity, join_with_and
 from labkit.analysis.frames import load_groups
-from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
+from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad, is_valid
 from labkit.analysis.frames.load_groups import LoadGroup, RunsByTitle, TitledList
 from labkit.analysis.frames.outside_backend import has_failed_backend, list_backends_of_other_arms
 from labkit.analysis.statistics import compare, intervals
@@ -83,9 +83,10 @@ def estimate_change(baseline: ComparedLoad, candidate: ComparedLoad, metric: str
 
 
 def _is_comparable(load: ComparedLoad, node: str) -> bool:
-    """Return False if a load is an arm whose backend failed, or if `node` is the idle backend of another arm."""
-    has_failed = any(has_failed_backend(run, load.arm) for run in load.runs)
-    return not has_failed and node not in list_backends_of_other_arms(load.run, load.arm)
+    """Return False if a load is not valid or its backend failed, or if `node` is the idle backend of another arm."""
+    if not is_valid(load) or any(has_failed_backend(run, load.arm) for run in load.runs):
+        return False
+    return node not in list_backends_of_other_arms(load.run, load.arm)
 
 
 def _classify_pairs(baselines: Sequence[Run], candidates: Sequence[Run]) -> IntervalKind:
@@ -113,7 +114,7 @@ def _estimate_within_run(baseline: ComparedLoad, candidate: ComparedLoad, metric
 
 
 class LoadComparison:
-    """The loads of some titled runs, by workload and number of users. The constructor raises BadInput."""
+    """The loads of some titled runs, by workload and conditions. The constructor raises BadInput."""
 
     def __init__(self, runs: RunsByTitle, *, paired: bool = False) -> None:
         self._lists = load_groups.open_titled_lists(runs)

@@ -20,6 +20,7 @@ from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, server_differences
 from labkit.analysis.statistics.compare import MIN_SAMPLES_FOR_INTERVAL, RunGroup
+from labkit.analysis.statistics.load_conditions import describe_conditions
 from labkit.analysis.statistics.run_pairing import explain_duplicate_run
 from labkit.analysis.summaries import caveats, client_bound_throughput, measures, paired_changes, stale_replicas
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
@@ -103,7 +104,7 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
             *errors,
             *([client_bound_throughput.DIFFERENT_LOADS_WARNING] if offered.different_rates else []),
             *_warn_about_confounders(a, b),
-            *_warn_about_unmatched_users(a, b),
+            *_warn_about_unmatched_loads(a, b),
             *([] if is_same_run else _warn_about_shared_cpu(a, b)),
         ),
         next=() if is_same_run else (_describe_parameter_differences(a, b), _build_precision_follow_up(a, b)),
@@ -140,7 +141,7 @@ def _explain_missing_conclusion(a: RunGroup, b: RunGroup, rows: Sequence[KeyFigu
     if _is_same_run(a, b):
         return _Conclusion("A and B are the same run.", "Name two different runs.", "the same run")
     if not rows:
-        reason = "The runs have no workload and arm in common."
+        reason = "The runs have no load in common."
         return _Conclusion("Nothing was compared.", reason, "nothing compared")
     if not _has_enough_runs(a, b) and all(row.significant_direction == "nothing" for row in rows):
         needed = f"At least {MIN_SAMPLES_FOR_INTERVAL} runs of each are needed."
@@ -220,7 +221,7 @@ def _build_metric_rows(a: RunGroup, b: RunGroup, metric: str) -> list[KeyFigure]
         low, high = finite_or_none(diff.relative_low), finite_or_none(diff.relative_high)
         rows.append(
             KeyFigure(
-                label=f"{pair.key.workload}, {pair.format_arm_and_users()}",
+                label=pair.format_label(),
                 measure=_MEASURES[metric].name,
                 before=finite_or_none(diff.baseline),
                 value=finite_or_none(diff.other),
@@ -319,18 +320,18 @@ def _warn_about_confounders(a: RunGroup, b: RunGroup) -> list[Caveat]:
     return warnings
 
 
-def _warn_about_unmatched_users(a: RunGroup, b: RunGroup) -> list[Caveat]:
-    unmatched = {pair.vus or 0 for pair in compare.pair_blocks(a, b) if pair.is_per_user_count and not pair.is_matched}
-    if not unmatched:
+def _warn_about_unmatched_loads(a: RunGroup, b: RunGroup) -> list[Caveat]:
+    pairs = [pair for pair in compare.pair_blocks(a, b) if pair.conditions and not pair.is_matched]
+    if not pairs:
         return []
-    counts = _list_names([f"{vus:g}" for vus in sorted(unmatched)])
-    return [Caveat(phrase=f"Loads that only A or B has are not compared: vus {counts}", tag="loads left out")]
+    loads = _list_names(list(dict.fromkeys(" with ".join(describe_conditions(pair.conditions)) for pair in pairs)))
+    return [Caveat(phrase=f"Loads that only A or B has are not compared: {loads}", tag="loads left out")]
 
 
 def _list_differing_parameters(a: RunGroup, b: RunGroup) -> list[str]:
     rows = [row for row in iter_rows(compare.parameters(a, b)) if row.parameter != "seed"]
     pairs = compare.list_compared_pairs(a, b)
-    if any(pair.is_split for pair in pairs):
+    if any(pair.split_by for pair in pairs):
         # A parameter that varies only from row to row, as vus does, cannot be the cause of a difference.
         within_pairs = {name for pair in pairs for name in compare.parameters(*pair.runs)["parameter"]}
         rows = [row for row in rows if row.parameter in within_pairs]

@@ -130,8 +130,8 @@ def _pair_targets(runs: RunGroup, against: RunGroup) -> dict[ThresholdTarget, _P
 
 def _identify_target(pair: _Pair, row: RunRow[Sequence[Any]]) -> ThresholdTarget:
     if isinstance(row.data[0], FailoverBlockBase):
-        return measurements.identify_trial_target(row.data[0])
-    return ThresholdTarget.for_load(row.key.workload, row.key.arm, row.key.step or pair.vus)
+        return measurements.identify_trial_target(row.data[0]).with_conditions(pair.conditions)
+    return ThresholdTarget.for_load(row.key.workload, row.key.arm).with_conditions(pair.conditions)
 
 
 def _match_arms(runs: RunGroup, candidates: Sequence[ThresholdTarget]) -> dict[ThresholdTarget, ThresholdTarget]:

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from labkit._internal.names import PRIMARY_ONLY
-from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import arm_label
+from labkit.analysis.statistics.load_conditions import Conditions, describe_conditions
 from labkit.analysis.thresholds.parser import TRIAL_METRICS, Threshold, format_threshold_error
 from labkit.results.schema import BLOCK_CLASSES, Block, FailoverBlockBase, LoadBlock, RouteBlock
 
@@ -20,17 +20,21 @@ NO_COUNTERPART_MESSAGE = "measured in only the baseline or the candidate, so the
 class ThresholdTarget:
     """The measurement that a threshold is checked on: one workload on one arm, or failover trials with equal settings.
 
-    `names` holds the workload, the arm and, in a sweep, the number of users. For trials it holds their settings.
+    `names` holds the workload and the arm, or the settings of trials, followed by any conditions, such as "4 users".
     """
 
     names: tuple[str, ...]
 
     @classmethod
     def for_load(cls, workload: str, arm: str, vus: float | None = None) -> ThresholdTarget:
-        return cls((workload, arm, *([] if vus is None else [format_quantity(round(vus), "user").replace(",", "")])))
+        return cls((workload, arm)).with_conditions({"vus": vus or 0.0})
+
+    def with_conditions(self, conditions: Conditions) -> ThresholdTarget:
+        """Return a copy with a further name for each condition. A comma would separate two names in a threshold."""
+        return ThresholdTarget((*self.names, *(phrase.replace(",", "") for phrase in describe_conditions(conditions))))
 
     def with_arm(self, arm: str) -> ThresholdTarget:
-        """Return a copy of this target with the same workload and user count, but another arm."""
+        """Return a copy of this target with the same workload and conditions, but another arm."""
         return ThresholdTarget((self.names[0], arm, *self.names[2:]))
 
     def is_selected_by(self, threshold: Threshold) -> bool:

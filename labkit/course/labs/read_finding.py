@@ -20,7 +20,7 @@ from labkit.analysis.charts import Bar, BarChart, Chart
 from labkit.analysis.charts.markup import TONES, SideBySideCharts, Tone
 from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames import compared_loads, disturbed_blocks, metric_series
-from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
+from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad, is_valid
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, list_load_usages
 from labkit.analysis.frames.saturation_rules import Saturation, find_saturations
 from labkit.analysis.frames.search_hit_ratio import get_hit_ratio
@@ -31,7 +31,7 @@ from labkit.analysis.summaries.latency_changes import describe_latency_changes
 from labkit.analysis.summaries.load_comparison import estimate_change
 from labkit.analysis.summaries.read_load_summary import describe_load
 from labkit.course.labs import measured_metrics, read_latency
-from labkit.course.labs.read_moves import NamedRuns, ReadMove, is_valid, list_moves, name_runs
+from labkit.course.labs.read_moves import NamedRuns, ReadMove, list_moves, name_runs
 from labkit.course.labs.read_verdict import describe_verdict
 from labkit.experiments.read_scaling import opening
 from labkit.loadgen.workloads import READ_WORKLOADS

@@ -9,7 +9,7 @@ from typing import Any
 
 from labkit._internal.number_formatting import finite_or_none, format_quantity
 from labkit.analysis.frames import compared_loads
-from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
+from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad, is_valid
 from labkit.analysis.frames.load_groups import LoadGroup
 from labkit.analysis.frames.request_stats import NOT_SENT
 from labkit.analysis.summaries import paired_changes
@@ -61,11 +61,6 @@ class ReadMove:
         """Return one of the primary's figures before and after the move; NaN if it was not measured."""
         primary = compared_loads.find_primary(self.before.run) or NO_NODE
         return self.before.read_figure(primary, metric), self.after.read_figure(primary, metric)
-
-
-def is_valid(load: ComparedLoad) -> bool:
-    """Return whether all runs of a load are valid. A finding gives no change for any other load."""
-    return not any(run.answer.problems for run in load.runs)
 
 
 def name_runs(runs: NamedRuns) -> dict[str, Run]:

@@ -83,7 +83,7 @@ def _read_throughput_per_run(a: RunGroup, b: RunGroup) -> tuple[str, list[float]
     """
     pair = compare.list_compared_pairs(a, b)[0]
     rates = [[compute_request_stats(blocks)["requests_per_s"] for blocks in group] for group in pair.data]
-    return f"{pair.key.workload}, {pair.format_arm_and_users()}", rates[0], rates[1]
+    return pair.format_label(), rates[0], rates[1]
 
 
 def _list_changed_parameters(a: RunGroup, b: RunGroup) -> list[str]:

@@ -35,7 +35,7 @@ print(json.dumps(rows))
 def store_recording(store: RunStore, swap_mib: float) -> Run:
     roles = {"db-1": "primary", "db-2": "replica"}
     rows = [(second * 10**9, node, "swap_bytes", swap_mib * MIB) for second in range(6) for node in roles]
-    run = store.create(RECORDING, {"sample_interval_s": 1.0})
+    run = store.create(RECORDING, {"sample_interval_s": 1.0, "log": ""})
     with run.open_table_writer("samples") as writer:
         writer.write(dict(zip(["t_ns", "node", "metric", "value"], map(list, zip(*rows, strict=True)), strict=True)))
     times = {"from_ns": 0, "warm_until_ns": 0, "to_ns": 5 * 10**9 + 1}

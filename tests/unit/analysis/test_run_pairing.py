@@ -55,7 +55,7 @@ def compute_true_changes(before, after, metric):
         )
 
     shared = {run.parameters["vus"] for run in before} & {run.parameters["vus"] for run in after}
-    rows = [[vus] for vus in sorted(shared)] or [USERS]
+    rows = [[vus] for vus in sorted(shared)] or [USERS]  # one number each is compared even if they differ
     return [average(after, users) / average(before, users) - 1 for users in rows]
 
 
@@ -69,6 +69,14 @@ def test_function_command_and_expect_give_the_same_change(record, seed):
         return rng.sample(users, len(users))
 
     before, after = record("before", sample_users()), record("after", sample_users(), rng.choice(ARMS))
+    a, b = ({run.parameters["vus"] for run in runs} for runs in (before, after))
+    if a.isdisjoint(b) and len(a | b) > 2:
+        with pytest.raises(labkit.BadInput, match="no load in common"):
+            labkit.compare(before, after)
+        with pytest.raises(labkit.BadInput, match="only the baseline or the candidate"):
+            labkit.expect(after, GAIN, against=before)
+        assert labkit.compare.runs(before, after).empty
+        return
     function = labkit.compare(before, after)
     command = labkit.compare.runs(before, after).to_dict("records")  # `differences` of the command's JSON
     for metric, threshold in (("requests_per_s", GAIN), ("mean_ms", "mean < +5 %"), ("p99_ms", "p99 < +5 %")):
@@ -96,17 +104,17 @@ def test_different_numbers_of_users_are_not_repetitions(record):
 
 def test_each_number_of_users_counts_its_own_runs(record):
     before, after = record("before", [1, 1, 1, 2, 4]), record("after", [1, 1, 1, 2])
-    with pytest.warns(UserWarning, match="Not compared.*vus 4"):
+    with pytest.warns(UserWarning, match="Not compared.*4 users"):
         assert labkit.compare(before, after).loc["requests_per_s", "unit"].tolist() == ["run", "round"]
     printed = run_command(before, after, "--no-report")
     assert "higher throughput in 1 of 2" in printed
-    assert "vus 4" in printed
+    assert "not compared: 4 users" in " ".join(printed.split())
 
 
-def test_numbers_of_users_that_the_sides_do_not_share_stay_comparable(record):
+def test_numbers_of_users_that_the_sides_do_not_share_are_compared_but_never_pooled(record):
     assert "vus" not in labkit.compare(record("before", [1]), record("after", [4]))
-    with pytest.warns(UserWarning, match="differ in vus"):
-        assert "vus" not in labkit.compare(record("before", [1, 2]), record("after", [4]))
+    with pytest.raises(labkit.BadInput, match=r"no load in common.*users"):
+        labkit.compare(record("before", [1, 2]), record("after", [4]))
 
 
 def test_other_differences_within_a_side_cause_a_warning(record, make_run):

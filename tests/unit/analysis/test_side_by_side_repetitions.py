@@ -1,14 +1,13 @@
 """`side_by_side` with lists of runs: pooling, intervals, notes, Markdown and the brief form."""
 
 import random
-import re
 
 import nbformat
 import numpy as np
 import pytest
 import scipy.stats
 from fixtures.hand_ins import render_on_github, run_hand_in
-from fixtures.synthetic_runs import ARMS, Recipe, build
+from fixtures.synthetic_runs import ARMS, Recipe, as_if_asked, build, sample_of
 
 import labkit
 from labkit._internal import paths
@@ -16,6 +15,7 @@ from labkit._internal.number_formatting import format_change_interval, format_re
 from labkit.analysis.frames.compared_loads import REQUEST_METRICS
 from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
 from labkit.course.labs.lab_report import build_warnings
+from labkit.results.store import save_script
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +54,7 @@ def test_table_and_compare_agree_on_unpaired_lists(measure, seed):
     expected, table = labkit.compare(*runs.values()), labkit.tables.side_by_side(runs, brief=True)
     frame = labkit.frames.side_by_side(runs).set_index("metric")
     groups = LoadComparison(runs).groups
-    assert [group.vus for group in groups] == (list(users) if len(users) > 1 else [None])
+    assert [group.conditions.get("vus") for group in groups] == (list(users) if len(users) > 1 else [None])
     for metric in REQUEST_METRICS:
         rows = expected.loc[[metric]]
         assert frame.loc[[metric], [*runs]].to_numpy() == pytest.approx(rows[[*runs]].to_numpy())
@@ -102,25 +102,67 @@ def test_number_of_users_that_one_list_lacks_has_no_change(measure):
 
 
 @pytest.mark.parametrize("form", ["dict", "list", "dict of lists"])
-def test_note_on_a_sweep_names_a_call_that_compares_the_arms_at_each_number_of_users(measure, form):
+def test_each_number_of_users_has_its_own_change(measure, form):
     sweep = {vus: measure(50.0 * vus, workloads=("search-users",), arms=ARMS, rounds=3, vus=vus) for vus in (4, 8)}
     runs = {"dict": sweep, "list": [*sweep.values()], "dict of lists": {n: [run] for n, run in sweep.items()}}[form]
-    (call,) = re.findall(r"`(side_by_side\(.*?)`", notes_of(runs))
-    assert call.startswith('side_by_side({"search-users": ')
-    table = eval(call, {"side_by_side": labkit.tables.side_by_side, "runs": runs})
+    table = labkit.tables.side_by_side(runs)
+    assert list(table.filter(like="change")) == ["change"]
     for vus, run in sweep.items():
         own = labkit.tables.side_by_side(run).loc[("search-users", "requests", "per second"), "change"]
         assert table.loc[(f"search-users, {vus} users", "requests", "per second"), "change"] == own
         assert "…" in own
-    assert "side_by_side(" not in " ".join(table.attrs["notes"])
 
 
-def test_only_a_sweep_of_compared_arms_gets_that_note(measure):
-    few, many = measure(arms=ARMS, vus=4), measure(arms=ARMS)
-    one_arm = {4: measure(vus=4), 8: measure()}
-    same_users = {"index": many, "no index": measure(arms=ARMS)}
-    for runs in (one_arm, same_users, {"few": few, **same_users}, {4: few, 8: one_arm[8]}):
-        assert "side_by_side(" not in notes_of(runs)
+def test_concurrency_sweep_has_rows_for_each_number_of_users():
+    run = sample_of("concurrency-sweep")
+    frame = labkit.frames.side_by_side(run)
+    shown = frame.query("metric == 'requests_per_s'").set_index("vus")
+    for row in run.table().itertuples():
+        assert shown.loc[row.vus, row.arm] == row.requests_per_s
+    cpu = frame.query("node == 'pg1' and metric == 'cpu_percent'")["primary-only"]
+    assert cpu.iloc[0] < cpu.iloc[-1]
+
+
+@pytest.mark.filterwarnings("ignore:With fewer than three runs")
+@pytest.mark.parametrize("paired", [False, True])
+@pytest.mark.parametrize("condition", ["checksum", "rate", "connections"])
+def test_runs_with_other_conditions_are_not_repetitions(measure, condition, paired):
+    def measure_with(value):
+        run = measure(value, rounds=3)
+        if condition == "checksum":
+            save_script(run, "script", f"SELECT {value}")
+            return run
+        return as_if_asked(run, "read-scaling", **{condition: value})
+
+    runs = {title: [measure_with(50), measure_with(200)] for title in ("before", "after")}
+    measured = [[run.table()["requests_per_s"].item() for run in pair] for pair in zip(*runs.values(), strict=True)]
+    frame = labkit.frames.side_by_side(runs, paired=paired).query("metric == 'requests_per_s'")
+    for rows in (frame, labkit.compare(*runs.values()).loc["requests_per_s"]):
+        assert rows[[*runs]].to_numpy() == pytest.approx(np.array(measured))
+        assert rows[condition].nunique() == 2
+    verdicts = labkit.expect(runs["after"], "requests/s > -50 %", against=runs["before"]).rows
+    assert [row.value for row in verdicts] == pytest.approx([after / before - 1 for before, after in measured])
+    # Baseline and candidate may differ in the condition.
+    few, many = runs["before"]
+    assert "+" in labkit.tables.side_by_side({"few": few, "many": many})["change"].iloc[0]
+    assert labkit.compare(few, many).loc["requests_per_s", "relative"] == pytest.approx(3, rel=0.2)
+
+
+def test_connections_that_follow_from_the_users_keep_the_rows_together(measure):
+    def measure_with(vus, nodes):
+        return as_if_asked(measure(vus=vus), "read-scaling", connections=vus * nodes)
+
+    runs = {title: [measure_with(vus, nodes) for vus in (4, 8)] for title, nodes in {"before": 1, "after": 2}.items()}
+    frame = labkit.frames.side_by_side(runs).query("metric == 'requests_per_s'")
+    assert frame["vus"].tolist() == [4, 8]
+    assert frame[[*runs]].notna().all(axis=None)
+
+
+def test_invalid_load_is_marked_and_gets_no_change(measure):
+    table = labkit.tables.side_by_side({"a": measure(), "b": measure(400, wrong=50), "c": measure(400)})
+    assert ["not valid" in cell for cell in table.iloc[0, :3]] == [False, True, False]
+    assert set(table["change: b"]) == {"–"}
+    assert "%" in table["change: c"].iloc[0]
 
 
 def test_all_problems_of_the_lists_are_reported_together(measure):
