@@ -7,10 +7,12 @@ import itertools
 import math
 from typing import Any
 
+import pandas as pd
+
 from labkit._internal.names import API, LOAD_TEST
-from labkit._internal.number_formatting import finite_or_none
+from labkit._internal.number_formatting import finite_or_none, format_quantity
 from labkit.analysis.formatting import arm_label
-from labkit.analysis.frames import compared_loads, resources, search_hit_ratio
+from labkit.analysis.frames import block_timeline, compared_loads, resources, search_hit_ratio
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.report.side_by_side_table import ERRORS, RESOURCE_METRICS
 from labkit.analysis.summaries import measures
@@ -23,13 +25,25 @@ from labkit.results.store import Run
 
 TEXT_COLUMNS = ("label", "measure", "unit", "of", "against")
 NUMBER_COLUMNS = ("value", "low", "high", "before", "change", "change_low", "change_high")
+STEP_COLUMN = "vus_of_run"
+"""The column that holds the number of users at a step of a concurrency sweep."""
+_MEASURES_OF_TABLE = {
+    **{column: measure for column, (measure, _) in METRIC_LABELS_AND_DIRECTIONS.items()},
+    "read_p50_ms": measures.P50,
+    "commit_p50_ms": measures.COMMIT_P50,
+    "rto_ms": measures.FAILOVER_OUTAGE,
+    "rto_p50_ms": measures.FAILOVER_OUTAGE,
+    "losing": "trials with loss",
+}
 
 
 def build_figure_records(run: Run, answer: Answer) -> list[dict[str, Any]]:
-    """Return a record for each row of the run's summary, and for a load test's further figures and audits."""
+    """Return a record for each row of the run's summary, for the other figures of its table, and for its audits."""
     figures = [_build_figure_record(row, answer.sides) for row in answer.rows]
     if run.experiment == LOAD_TEST and figures:
         figures = _build_load_test_figures(run, figures)
+    elif figures:
+        figures += _build_experiment_figures(run, figures)
     figures += _build_audit_figures(run)
     label = SERIES_NAMES.get(run.label, run.label)
     return [figure | {"series": join_names(figure["series"], label)} for figure in figures]
@@ -68,6 +82,32 @@ def _build_load_test_figures(run: Run, summary: list[dict[str, Any]]) -> list[di
     return [figure | {"series": series} for (series, _), figure in figures.items()]
 
 
+def _build_experiment_figures(run: Run, summary: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the figures of each row of an experiment's `run.table()`, except those that its summary has."""
+    summarized, figures = {(figure["series"], figure["measure"]) for figure in summary}, []
+    for load in iter_rows(_read_table(run)):
+        label, arm = search_hit_ratio.workload_label(run, load.workload), arm_label(load.arm)
+        names = {"of": arm, "series": join_names(label, arm)}
+        step = load.vus if block_timeline.is_concurrency_sweep(run) else 0.0
+        for column, measure in _MEASURES_OF_TABLE.items():
+            value = finite_or_none(getattr(load, column, None))
+            if value is not None and (names["series"], measure) not in summarized:
+                row = KeyFigure(label=label, measure=measure, value=float(value))
+                figures.append(_build_figure_record(row, ("", "")) | names | _name_step(label, step))
+    return figures
+
+
+def _read_table(run: Run) -> pd.DataFrame:
+    with contextlib.suppress(RunUnreadable):  # The run's problems already name the missing file.
+        return run.table()
+    return pd.DataFrame()
+
+
+def _name_step(label: str, step: float) -> dict[str, Any]:
+    """Return the columns that distinguish a step of a sweep. Its series stays the same, so that a chart joins them."""
+    return {"label": join_names(label, format_quantity(round(step), "user")), STEP_COLUMN: round(step)} if step else {}
+
+
 def build_resource_records(run: Run) -> list[dict[str, Any]]:
     """Return a record for the errors of each workload and arm, and for each resource that was measured on a node."""
     with contextlib.suppress(RunUnreadable):  # The run's problems already name the missing file.
@@ -80,7 +120,8 @@ def build_resource_records(run: Run) -> list[dict[str, Any]]:
 def _build_resource_records_of_load(load: compared_loads.ComparedLoad, quota: str) -> list[dict[str, Any]]:
     arm = "" if load.arm == API else arm_label(load.arm)
     series = join_names(load.workload, arm, quota, SERIES_NAMES.get(load.run.label, load.run.label))
-    names = {"label": search_hit_ratio.workload_label(load.run, load.workload), "of": arm, "against": ""}
+    label = search_hit_ratio.workload_label(load.run, load.workload)
+    names = {"label": label, "of": arm, "against": ""} | _name_step(label, load.step)
     figures = [
         (compared_loads.NO_NODE, ERRORS),
         *itertools.product(compared_loads.list_nodes([load]), RESOURCE_METRICS),

@@ -17,10 +17,18 @@ from labkit._internal.names import LOAD_TEST
 from labkit._internal.notice_records import RUNS_MIME
 from labkit._internal.secret_masking.notebook_masker import NotebookSecrets, replace_secrets
 from labkit._internal.secret_masking.parameters import mask_parameter
+from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.report import notebook_json, run_summary
+from labkit.analysis.statistics.load_conditions import (
+    CHECKSUM,
+    CONDITION_NAMES,
+    compute_script_checksum,
+    describe_conditions,
+)
 from labkit.errors import BadInput
 from labkit.experiments.notebook_figures import (
     NUMBER_COLUMNS,
+    STEP_COLUMN,
     TEXT_COLUMNS,
     build_figure_records,
     build_resource_records,
@@ -46,13 +54,14 @@ class HtmlPagePath(type(Path())):  # type: ignore[misc]  # Path cannot be subcla
 
 def build_run_metadata(run: Run, answer: Answer, changed: Mapping[str, Scalar]) -> dict[str, Any]:
     """Return the JSON that a notebook stores for a run. `changed` holds the non-default parameters."""
+    checksum = compute_script_checksum(run)
     return {
         "run": run.id,
         "experiment": run.experiment,
         "valid": not answer.problems,
         "problems": list(answer.problems),
         "disturbed": run_summary.had_cpu_interference(run),
-        "parameters": run.parameters,
+        "parameters": run.parameters | ({CHECKSUM: checksum} if checksum else {}),
         "changed": list(changed),
         "figures": build_figure_records(run, answer),
         "resources": build_resource_records(run),
@@ -75,14 +84,16 @@ def collect(folder: str | Path, *, resources: bool = False) -> pd.DataFrame:
     - change, change_low, change_high (float): in a comparison, value ÷ before − 1 and its confidence interval, which
       replaces low and high.
 
-    These are followed by the notebooks' parameters, and by the options that differ between one notebook's load tests.
-    Passwords are masked. A parameter that has the name of a column gets the suffix `_parameter`. If a load test had
-    another value than the notebook's parameter of that name, such as `vus`, `vus_of_run` has it. The last column is:
+    These are followed by the notebooks' parameters, by the options that differ between one notebook's load tests, and
+    by vus, rate, connections and checksum (of a script's text) if they differ between any two load tests. Passwords are
+    masked. A parameter that has the name of a column gets the suffix `_parameter`. If a load test or a step of a sweep
+    had another value than the notebook's parameter of that name, such as `vus`, `vus_of_run` has it. Last comes:
 
     - series (str): the workload, the arm and the run's label, such as "get-user, replicas". Use it for a chart's lines.
+      If a notebook has different scripts of one name, it ends with the checksum.
 
-    Every run that a notebook made or displayed has rows. A load test also has rows for its baseline, for each HTTP
-    request, and for the "acknowledged rows" and "lost rows" of each audit.
+    Every run that a notebook made or displayed has rows: those of its summary, and the throughput, latency and any
+    outage of each row of `run.table()`. A load test also has the "acknowledged rows" and "lost rows" of each audit.
 
     With `resources=True`, each workload and arm also has rows for its errors, and for the CPU, load, memory, disk,
     network and connections of each node, as in `tables.side_by_side`. The further column node (str) names that node.
@@ -104,17 +115,15 @@ def collect(folder: str | Path, *, resources: bool = False) -> pd.DataFrame:
     if resources:
         columns.append("node")
         _add_resource_figures(notebooks)
+    for runs in notebooks.values():
+        _separate_script_series(runs)
     return _tabulate_figures(notebooks, columns)
 
 
 def _tabulate_figures(notebooks: Mapping[str, list[dict[str, Any]]], columns: list[str]) -> pd.DataFrame:
     """Return a row for each figure of each notebook's runs, with `columns`, the parameters and the series."""
-    names = {
-        name: f"{name}_parameter" if name in (*columns, "series") else name
-        for runs in notebooks.values()
-        for run in runs
-        for name in run["changed"]
-    }
+    shown = _list_parameter_columns([run for runs in notebooks.values() for run in runs])
+    names = {name: f"{name}_parameter" if name in (*columns, "series") else name for name in shown}
     rows = [
         {column: run["parameters"].get(name) for name, column in names.items()}
         | {column: run[column] for column in _RUN_COLUMNS if column in run}
@@ -127,6 +136,33 @@ def _tabulate_figures(notebooks: Mapping[str, list[dict[str, Any]]], columns: li
     ]
     table = pd.DataFrame(rows, columns=[*columns, *names.values(), "series"])
     return table.astype(dict.fromkeys(NUMBER_COLUMNS, float))
+
+
+def _list_parameter_columns(runs: list[dict[str, Any]]) -> list[str]:
+    """List the changed parameters, and the conditions without which different loads would look like repetitions."""
+    names = [name for run in runs for name in run["changed"]]
+    loads = [run["parameters"] for run in runs if run.get("experiment") == LOAD_TEST]
+    for name in CONDITION_NAMES:
+        if len({str(options[name]) for options in loads if name in options}) > 1:
+            names.append(name)
+    if any(STEP_COLUMN in figure for run in runs for figure in run.get("figures") or ()):
+        names.append(STEP_COLUMN)
+    return names
+
+
+def _separate_script_series(runs: list[dict[str, Any]]) -> None:
+    """Append the checksum to each series that one notebook has measured with different scripts."""
+    figures = [
+        (run["parameters"][CHECKSUM], figure)
+        for run in runs
+        if CHECKSUM in run["parameters"]
+        for figure in run.get("figures") or ()
+        if "series" in figure
+    ]
+    for series, of_series in group_by(figures, lambda each: each[1]["series"]).items():
+        if len({checksum for checksum, _ in of_series}) > 1:
+            for checksum, figure in of_series:
+                figure["series"] = join_names(series, *describe_conditions({CHECKSUM: checksum}))
 
 
 def _add_resource_figures(notebooks: Mapping[str, list[dict[str, Any]]]) -> None:
