@@ -7,6 +7,7 @@ it does not lag, and leaves out tasks that wait for the disk.
 from __future__ import annotations
 
 import asyncio
+import statistics
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
@@ -21,18 +22,48 @@ LOAD_SECONDS = "load_seconds_total"
 _ATTACHED_REASON = "labkit did not start this server: labkit can query it, but cannot see its processes and files"
 _NO_PROCESSES_REASON = "its processes were not found in /proc: it was down, or the system hides them"
 _NO_SCHEDSTAT_REASON = "the kernel does not report run-queue time in /proc/PID/schedstat (CONFIG_SCHED_INFO)"
+_MIN_SAMPLED_TASKS = 8  # With fewer, a single task that has hardly run yet can cause a spike.
+_MAX_SAMPLE_AGE_NS = 5 * 10**9
+
+
+class _ExitedTaskEstimator:
+    """An estimator of the run-queue time of exited tasks, from their CPU time and a sample of new tasks.
+
+    The chance that a reading finds a short-lived task grows with the time that it runs and waits. So the plain mean of
+    the sampled tasks' run / (run + wait) estimates that share for all of them; the ratio of their sums is too low.
+    """
+
+    def __init__(self) -> None:
+        self._run_shares: list[tuple[int, float]] = []  # with the time of each reading
+        self._unseen_run_s = 0.0
+
+    def sample_tasks(self, new_tasks: Sequence[TaskTimes], at_ns: int) -> None:
+        """Replace the sample with these tasks. If they are few, keep the latest of the earlier ones too."""
+        new = [(at_ns, task.run_s / (task.run_s + task.wait_s)) for task in new_tasks if task.run_s]
+        recent = [(seen_ns, share) for seen_ns, share in self._run_shares if at_ns - seen_ns <= _MAX_SAMPLE_AGE_NS]
+        self._run_shares = [*recent, *new][-max(len(new), _MIN_SAMPLED_TASKS) :]
+
+    def estimate_wait_s(self, unseen_run_s: float) -> float:
+        """Return the run-queue time that goes with CPU time which no live task accounts for; 0 without a sample."""
+        # Whole ticks make `unseen_run_s` swing around 0. Carry a negative rest over, so that the swings cancel.
+        run_s = self._unseen_run_s + unseen_run_s
+        self._unseen_run_s = min(run_s, 0.0)
+        if run_s <= 0 or not self._run_shares:
+            return 0.0
+        return run_s / statistics.fmean(share for _, share in self._run_shares) - run_s
 
 
 class LoadCounter:
     """The seconds for which one node's tasks have run or waited for a core since the first reading. It never falls.
 
     The kernel keeps the CPU time of a task that exits, but not its run-queue time. So the time that a task has waited
-    since its last reading is lost.
+    since its last reading is estimated. With a connection for each request, that is most of the load.
     """
 
     def __init__(self) -> None:
         self.total_s = 0.0
         self._tasks: dict[int, TaskTimes] = {}
+        self._exited_tasks = _ExitedTaskEstimator()
         self._cpu_ticks = 0
         self._did_ticks_fall = False
         self._read_at_ns: int | None = None
@@ -44,11 +75,14 @@ class LoadCounter:
         if self._read_at_ns is not None:
             elapsed_s = (at_ns - self._read_at_ns) / 1e9
             increases = [_compute_increase(self._tasks.get(task), times, elapsed_s) for task, times in tasks.items()]
+            seen_run_s = sum(increase.run_s for increase in increases)
+            self._exited_tasks.sample_tasks([times for task, times in tasks.items() if task not in self._tasks], at_ns)
             # The ticks fall at a restart. They also dip for one reading if a child is reaped during that reading.
             if did_ticks_fall or self._did_ticks_fall:
-                self.total_s += sum(increase.run_s for increase in increases)
+                self.total_s += seen_run_s
             else:
-                self.total_s += (cpu_ticks - self._cpu_ticks) / procfs.TICKS_PER_S
+                run_s = (cpu_ticks - self._cpu_ticks) / procfs.TICKS_PER_S
+                self.total_s += run_s + self._exited_tasks.estimate_wait_s(run_s - seen_run_s)
             self.total_s += sum(increase.wait_s for increase in increases)
         self._tasks, self._read_at_ns = tasks, at_ns
         self._cpu_ticks, self._did_ticks_fall = cpu_ticks, did_ticks_fall

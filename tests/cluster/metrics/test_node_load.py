@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from types import SimpleNamespace
 
 import psutil
@@ -27,6 +28,7 @@ from labkit.clusters.providers.docker.provider import DockerProvider
 from labkit.clusters.providers.embedded.task_reader import PostmasterTaskReader
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import procfs
+from labkit.clusters.system.task_times import parse_schedstat
 from labkit.clusters.waiting import wait_until
 from labkit.metrics.node_load_probe import LOAD_SECONDS, NodeLoadProbe
 from labkit.results.store import Run
@@ -110,6 +112,37 @@ def check_load_after_a_restart(cluster: Cluster) -> None:
 
 def test_busy_sessions_are_the_load_of_their_embedded_node(make_cluster) -> None:
     check_load_after_a_restart(make_cluster(replicas=1))
+
+
+def run_short_sessions(node: Node, until_s: float) -> float:
+    """Open a connection for each query, and return the seconds for which the backends ran or waited, as each read."""
+    total_s = 0.0
+    while time.monotonic() < until_s:
+        with node.connect() as connection:
+            connection.execute("SELECT count(md5(n::text)) FROM generate_series(1, 40000) n")
+            (schedstat,) = connection.execute("SELECT pg_read_binary_file('/proc/self/schedstat')").fetchone()
+        total_s += sum(parse_schedstat(schedstat))
+    return total_s
+
+
+def check_load_of_short_sessions(node: Node, clients: int = 12) -> None:
+    with contextlib.closing(NodeLoadProbe({node.name: node.control})) as probe, ThreadPoolExecutor(clients) as pool:
+        asyncio.run(probe.read())
+        sessions = [pool.submit(run_short_sessions, node, time.monotonic() + 5) for _ in range(clients)]
+        while wait(sessions, timeout=0.25).not_done:
+            asyncio.run(probe.read())
+        ((_, _, load_s),) = asyncio.run(probe.read())
+    assert load_s == pytest.approx(sum(session.result() for session in sessions), rel=1 / 3)
+
+
+def test_short_sessions_are_the_load_of_their_embedded_node(make_cluster) -> None:
+    check_load_of_short_sessions(make_cluster(replicas=0).primary())
+
+
+@needs("docker")
+@pytest.mark.usefixtures("hidden_processes")
+def test_a_sidecar_measures_short_sessions(docker_cluster: Cluster) -> None:
+    check_load_of_short_sessions(docker_cluster.primary())
 
 
 def test_a_postmaster_that_has_exited_has_no_reading_before_it_is_reaped() -> None:

@@ -25,6 +25,17 @@ PARENT, CHILD = process(1, 5, 5), process(2, 100, 200)
         pytest.param([[PARENT, CHILD, process(3, 0.25, 0.25)]], [0.5], id="new child"),
         pytest.param([[process(1, 5, 5, reaped_s=100.5)]], [0.5], id="exited child"),
         pytest.param([[process(1, 5, 5, reaped_s=2), CHILD]], [2], id="children between two readings"),
+        pytest.param([[process(1, 5, 5, reaped_s=2), CHILD, process(3, 0.1, 0.3)]], [8.4], id="exited children waited"),
+        pytest.param(
+            [[PARENT, CHILD, process(3, 0.1, 0.3)], [process(1, 5, 5, reaped_s=1.1), CHILD]],
+            [0.4, 4.4],
+            id="no new child in a reading",
+        ),
+        pytest.param(
+            [*[[PARENT, CHILD, process(3, 0.1, 0.3)]] * 6, [process(1, 5, 5, reaped_s=1.1), CHILD]],
+            [*[0.4] * 6, 1.4],
+            id="outdated sample",
+        ),
         pytest.param([[PARENT], [process(1, 5, 5, reaped_s=100)]], [0, 0], id="child reaped during a reading"),
         pytest.param([[process(1, 0.25, 0.25)], [process(1, 1, 0.5)]], [0.5, 1.5], id="restart"),
     ],
