@@ -38,8 +38,6 @@ A million rows in `users` take 3 GB on three nodes, including WAL. The rest is f
 """
 MIN_MEMORY_BYTES = 2 * GIB
 """Recommended free memory: three times 256 MB of shared_buffers, a few hundred backends, and labkit itself."""
-_LAST_PSUTIL_WITH_ROSETTA_BUG = (7, 2, 2)
-"""Up to this release, psutil takes Apple Silicon's 24 MHz ticks for nanoseconds in an Intel process (its bug 2411)."""
 
 
 @dataclass(frozen=True)
@@ -118,19 +116,11 @@ def _run_check(check: Callable[[], DoctorCheckResult]) -> DoctorCheckResult:
 
 def _check_python() -> DoctorCheckResult:
     description = f"{platform.python_version()} ({sys.executable})"
-    if _runs_under_rosetta() and psutil.version_info <= _LAST_PSUTIL_WITH_ROSETTA_BUG:
-        description += (
-            f" is an Intel build on Apple Silicon, where psutil {psutil.__version__} reports "
-            "about 42 times too little CPU for each process"
-        )
+    if machine.explain_unreadable_process_cpu():
+        description += " is an Intel build on Apple Silicon, with which the CPU use of processes is not measured"
         remedy = make_text_remedy("install labkit in a new virtual environment of a native (arm64) Python")
         return DoctorCheckResult("python", "warn", description, [remedy])
     return DoctorCheckResult("python", "ok", description)
-
-
-def _runs_under_rosetta() -> bool:
-    """Return whether this is an Intel process on a kernel for Apple Silicon, whose version names RELEASE_ARM64."""
-    return platform.machine() == "x86_64" and "RELEASE_ARM64" in platform.version()
 
 
 def _check_packages() -> DoctorCheckResult:

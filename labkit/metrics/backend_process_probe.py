@@ -81,7 +81,7 @@ class BackendProcessProbe(DescriptiveProbe):
         increase_s = sum(used_s - self._own_cpu_s.get(process, 0.0) for process, used_s in own_s.items())
         self._cpu_s = max(self._cpu_s + increase_s, self._cpu_before_restart_s + sum(own_s.values()) + reaped_s)
         self._own_cpu_s = own_s
-        return [(self.node, PROCESS_CPU_SECONDS, self._cpu_s), (self.node, "memory_bytes", float(memory_bytes))]
+        return [*self.report_psutil_cpu(self._cpu_s), (self.node, "memory_bytes", float(memory_bytes))]
 
     def _read_load(self, processes: Sequence[psutil.Process]) -> list[Reading]:
         times = list(read_process_times(each.pid for each in processes).values()) if procfs.HAS_PROCFS else []

@@ -237,7 +237,7 @@ class ProcessProbe(DescriptiveProbe):
         if exit_error is not None and not memory_bytes:
             raise exit_error
         return [
-            (self.node, PROCESS_CPU_SECONDS, sum(self._cpu_s.values())),
+            *self.report_psutil_cpu(sum(self._cpu_s.values())),
             (self.node, "memory_bytes", float(sum(memory_bytes))),
         ]
 

@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 import psutil
 
 from labkit._internal.optional_readings import OptionalReading
+from labkit.clusters.system import machine
+from labkit.results.checkers.host_cpu import PROCESS_CPU_SECONDS
 from labkit.results.schema.events import ReadingFailed
 
 Reading = tuple[str, str, float]
@@ -79,6 +81,13 @@ class DescriptiveProbe(Probe):
     def add_failure(self, figure: str, metrics: Collection[str], reason: str) -> None:
         for node in self.list_subjects():
             self._failures += (ReadingFailed(node=node, figure=figure, metrics=tuple(metrics), reason=reason),)
+
+    def report_psutil_cpu(self, cpu_s: float) -> list[Reading]:
+        """Return the reading of a CPU time from psutil. Where that is known to be wrong, record a failure instead."""
+        if reason := machine.explain_unreadable_process_cpu():
+            self.add_failure("CPU use", [PROCESS_CPU_SECONDS], reason)
+            return []
+        return [(self.node, PROCESS_CPU_SECONDS, cpu_s)]
 
     def list_subjects(self) -> list[str]:
         """List the names under which the probe's readings appear."""

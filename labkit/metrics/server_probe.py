@@ -90,7 +90,12 @@ _PERIOD_METRICS = {"quota_periods": "quota_periods_total", "throttled_periods": 
 """Only a container with a CPU quota has these counters, so their absence needs no reason."""
 DISK_METRICS = ("data_directory_bytes",)
 LAG_METRICS = ("lag_bytes", "lag_s")
-_FIGURES_OF_FIELDS = {"memory_bytes": "memory use", "read_bytes": "disk reads", "written_bytes": "disk writes"}
+_FIGURES_OF_FIELDS = {
+    "cpu_s": "CPU use",
+    "memory_bytes": "memory use",
+    "read_bytes": "disk reads",
+    "written_bytes": "disk writes",
+}
 
 
 class ResourceUsageProbe(DescriptiveProbe):

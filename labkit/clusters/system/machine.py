@@ -1,13 +1,17 @@
-"""The size of labkit's machine: its cores, memory and free disk space. No function here raises an exception."""
+"""labkit's machine: its cores, memory, free disk space and architecture. No function here raises an exception."""
 
 from __future__ import annotations
 
 import os
+import platform
 from pathlib import Path
 
 import psutil
 
 from labkit._internal.optional_readings import OptionalReading
+
+_LAST_PSUTIL_WITH_ROSETTA_BUG = (7, 2, 2)
+"""Up to this release, psutil takes Apple Silicon's 24 MHz ticks for nanoseconds in an Intel process (its bug 2411)."""
 
 
 def count_cores() -> int:
@@ -23,6 +27,14 @@ def count_usable_cores() -> int:
         with OptionalReading():
             return len(os.sched_getaffinity(0))
     return count_cores()
+
+
+def explain_unreadable_process_cpu() -> str:
+    """Return why `psutil.Process.cpu_times` is wrong in this Python; empty if it is right."""
+    runs_under_rosetta = platform.machine() == "x86_64" and "RELEASE_ARM64" in platform.version()
+    if runs_under_rosetta and psutil.version_info <= _LAST_PSUTIL_WITH_ROSETTA_BUG:
+        return "psutil misreads the CPU time of processes under an Intel Python on Apple Silicon; use an arm64 Python"
+    return ""
 
 
 def read_total_memory_bytes() -> int:

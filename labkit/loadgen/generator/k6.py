@@ -29,7 +29,7 @@ import psutil
 from labkit._internal import paths
 from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters.system import external_commands
+from labkit.clusters.system import external_commands, machine
 from labkit.errors import BadInput, LoadError
 from labkit.loadgen.generator import k6_executable
 from labkit.loadgen.generator.arrivals import ClosedLoop
@@ -155,6 +155,8 @@ class _K6Process:
 
     def cpu_s(self) -> float:
         """Return the CPU seconds that k6 has used; NaN if they cannot be read, as after its exit."""
+        if machine.explain_unreadable_process_cpu():
+            return math.nan
         with OptionalReading():
             times = psutil.Process(self._process.pid).cpu_times()
             return float(times.user + times.system)

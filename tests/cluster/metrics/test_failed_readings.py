@@ -7,6 +7,7 @@ import dataclasses
 import errno
 import io
 import os
+import platform
 import re
 import sys
 import threading
@@ -23,7 +24,9 @@ import labkit
 from labkit.analysis.frames.containers import list_idle_containers
 from labkit.clusters.providers.docker import stats_reader
 from labkit.clusters.providers.docker.container import ContainerControl
+from labkit.clusters.system import procfs
 from labkit.clusters.waiting import wait_until
+from labkit.metrics.backend_process_probe import BackendProcessProbe
 from labkit.metrics.container_probe import ContainerProbe
 from labkit.results.schema.events import ProbeLate, ReadingFailed
 
@@ -172,6 +175,23 @@ def test_missing_cpu_time_is_neither_zero_nor_other_programs(lab, undisturbed, r
     for tabulate in (labkit.frames.host_cpu, labkit.frames.utilisation, labkit.frames.blocks, labkit.Run.resources):
         assert set(tabulate(run).columns) == set(tabulate(undisturbed[0]).columns)
     assert TEXT in run.report().read_text()
+
+
+def test_cpu_of_processes_is_not_measured_under_an_intel_python_on_apple_silicon(lab, monkeypatch):
+    monkeypatch.setattr(procfs, "HAS_PROCFS", False)
+    monkeypatch.setattr(platform, "machine", lambda: "x86_64")
+    monkeypatch.setattr(platform, "version", lambda: "Darwin Kernel Version 20.4.0: RELEASE_ARM64_T8101")
+    monkeypatch.setattr(psutil, "version_info", (7, 2, 2))
+    run = labkit.load_test(lab, "get-user", duration_s=2, **LOAD)
+    check_load_is_intact(run)
+    assert not {node for node, metric in list_series(run) if metric == "cpu_seconds_total"}
+    assert {("pg1", "memory_bytes"), ("generator", "memory_bytes"), ("host", "cpu_percent")} <= list_series(run)
+    missing = labkit.frames.not_measured(run).query("metric == 'cpu_percent'")
+    assert set(missing.loc[missing["reason"].str.contains("Apple Silicon"), "node"]) == {"pg1", "generator"}
+    assert "Apple Silicon" in labkit.tables.side_by_side(run).to_markdown()
+
+    backend = BackendProcessProbe("backend", [psutil.Process()], list)
+    assert [metric for _, metric, _ in asyncio.run(backend.read())] == ["memory_bytes"]
 
 
 def test_a_server_that_cannot_be_identified_is_not_signalled(lab):

@@ -27,4 +27,4 @@ def test_intel_python_on_apple_silicon_gets_a_warning(monkeypatch, kernel, machi
     monkeypatch.setattr(psutil, "version_info", psutil_version)
     check = doctor._check_python()
     assert check.status == status
-    assert ("too little CPU" in check.found) == (status == "warn")
+    assert ("not measured" in check.found) == (status == "warn")

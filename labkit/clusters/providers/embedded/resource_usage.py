@@ -29,7 +29,7 @@ import psutil
 
 from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.capabilities import ResourceUsage
-from labkit.clusters.system import procfs
+from labkit.clusters.system import machine, procfs
 from labkit.clusters.system.owner_access import retry_as_owner
 
 UNMEASURED_METRIC_REASONS = {
@@ -199,6 +199,8 @@ class UsageMeter:
         # Without /proc, the CPU time of exited children is not reported, so accumulate it from reading to reading.
         self._exited_children_cpu_s += sum(cpu_s for pid, cpu_s in self._last_cpu_s.items() if pid not in cpu_s_by_pid)
         self._last_cpu_s = cpu_s_by_pid
+        if reason := machine.explain_unreadable_process_cpu():
+            return ResourceUsage(memory_bytes=memory_bytes, failures={"cpu_s": reason})
         return ResourceUsage(cpu_s=self._exited_children_cpu_s + sum(cpu_s_by_pid.values()), memory_bytes=memory_bytes)
 
     def _estimate_memory_bytes(self, rss_by_pid: dict[int, int]) -> int:
