@@ -411,4 +411,7 @@ OVERVIEW_METRICS = (
     _overview("node_load", "Load of each node", _NODE_LOAD_HINT),
     replace(_overview("load_average", "Load average", _LOAD_AVERAGE_HINT), columns=("load1",), lines=_LOAD_LINES[:1]),
 )
-"""The metrics that a report shows by default, errors only if there are any. The others are in its section "Details"."""
+"""The metrics that a report shows by default. The others are in its section "Details".
+
+Errors appear only if there are any, and the host's load average only if no node's load was measured.
+"""

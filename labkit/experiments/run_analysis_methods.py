@@ -16,7 +16,6 @@ from labkit.analysis import frames
 from labkit.analysis.formatting import SentenceList, describe_validity_problems
 from labkit.analysis.frames import (
     block_timeline,
-    disk_write_counter,
     query_samples,
     request_table,
     server_log,
@@ -213,11 +212,9 @@ def tabulate_per_second(run: Run) -> pd.DataFrame:
 
 
 def tabulate_resources(run: Run) -> pd.DataFrame:
-    """Return each node's resource usage during the load. Warn if it is missing or overcounted."""
+    """Return each node's resource usage during the load. Warn if it is missing."""
     if (frame := frames.by_node(run)).empty:
         warnings.warn(f"{run.id} has no samples of its nodes during a load", stacklevel=3)
-    elif disk_write_counter.has_notable_overcounted_writes(run):
-        warnings.warn(f"{run.id}: {disk_write_counter.OVERCOUNT_WARNING}", stacklevel=3)
     return frame
 
 

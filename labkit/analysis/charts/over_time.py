@@ -31,7 +31,13 @@ from labkit.analysis.frames import (
 )
 from labkit.analysis.frames.block_timeline import tabulate_operations
 from labkit.analysis.frames.row_helpers import filter_rows
-from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS, METRICS, OVERVIEW_METRICS, MetricDefinition
+from labkit.analysis.metric_definitions import (
+    CONTAINER_PROVIDERS,
+    METRICS,
+    METRICS_BY_KEY,
+    OVERVIEW_METRICS,
+    MetricDefinition,
+)
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput, RunUnreadable
 from labkit.results.schema import IMPORTED, LoadBlock
@@ -107,7 +113,10 @@ def build_overview_chart(run: Run) -> Chart:
     load = _LoadTimeSeries([run], [], (), servers_only=True)
     rows: dict[str, list[PlotRows]] = {workload: [] for workload in load.rows}
     missing: dict[str, list[str]] = {}
+    has_node_load = bool(load.build_metric_lines(METRICS_BY_KEY["node_load"]))
     for metric in OVERVIEW_METRICS:
+        if metric.key == "load_average" and has_node_load:
+            continue
         lines = load.build_metric_lines(metric)
         if metric.key == "errors" and not any((y > 0).any() for plot in lines.values() for _, y, _ in plot.values()):
             continue

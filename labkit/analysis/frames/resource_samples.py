@@ -36,6 +36,8 @@ _USAGE_METRICS = {"memory_bytes", "cached_bytes", *(rate for rate, _ in COUNTER_
 _INTERVALS_FOR_A_RATE = 2.2  # A rate needs two samples. A block of this many sampling intervals always has two.
 _DISK_SPACE_METRICS = ["data_directory_bytes", "pg_wal_bytes"]
 _MAX_BUFFERED_BATCHES = 32  # row groups that are held in memory before they are downsampled
+_WRITTEN_BYTES = "written_bytes_total"
+_OVERCOUNT_REASON = "an earlier labkit counted whole folios of the page cache, up to 100 times the bytes written"
 _COLUMNS = ["workload", "arm", "round", "second", "node", "metric", "value"]
 
 
@@ -63,6 +65,8 @@ def tabulate_resources_in_blocks(run: Run, blocks: Sequence[LoadBlock]) -> pd.Da
     if not run.has_table("samples") or not blocks:
         return _empty_frame()
     samples = _read_downsampled(run, blocks)
+    if list_nodes_with_overcounted_writes(run):
+        samples = samples[samples["metric"] != _WRITTEN_BYTES]
     from_ns, warm_ns, to_ns = (
         np.array([getattr(facts, name) for facts in blocks]) for name in ("from_ns", "warm_until_ns", "to_ns")
     )
@@ -86,6 +90,15 @@ def tabulate_resources_in_blocks(run: Run, blocks: Sequence[LoadBlock]) -> pd.Da
     second = np.array(compute_block_offsets(blocks))[block_index] + since_start_s
     joined = pd.concat([facts.iloc[block_index].reset_index(drop=True), metrics.reset_index(drop=True)], axis=1)
     return joined.assign(second=second)[_COLUMNS]
+
+
+@cache_per_run
+def list_nodes_with_overcounted_writes(run: Run) -> list[str]:
+    """List the nodes whose disk writes came from `write_bytes` in /proc/PID/io. These count as not measured."""
+    if run.record.provider != "embedded" or run.record.disk_write_source is not None or not run.has_table("samples"):
+        return []
+    batches = run.iter_table_batches("samples", ["node", "metric"])
+    return sorted({node for batch in batches for node in batch.loc[batch["metric"] == _WRITTEN_BYTES, "node"].unique()})
 
 
 def _select_samples_after_block_end(samples: pd.DataFrame, measured: BoolArray, late: BoolArray) -> BoolArray:
@@ -189,6 +202,10 @@ def not_measured(run: Run) -> pd.DataFrame:
         {"node": failure.node, "metric": COUNTER_RATES.get(metric, (metric, 1.0))[0], "reason": failure.reason}
         for failure in run.events_of(ReadingFailed)
         for metric in failure.metrics
+    ]
+    rows += [
+        {"node": node, "metric": COUNTER_RATES[_WRITTEN_BYTES][0], "reason": _OVERCOUNT_REASON}
+        for node in list_nodes_with_overcounted_writes(run)
     ]
     rows += [{"node": node, "metric": metric, "reason": why} for (node, metric), why in _explain_missing(run).items()]
     frame = pd.DataFrame(rows, columns=["node", "metric", "reason"])

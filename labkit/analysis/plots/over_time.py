@@ -37,6 +37,7 @@ from labkit.analysis.frames import (
 from labkit.analysis.frames.block_timeline import tabulate_operations
 from labkit.analysis.frames.compared_loads import open_titled_runs
 from labkit.analysis.frames.measured_blocks import has_only_samples
+from labkit.analysis.frames.resource_samples import list_nodes_with_overcounted_writes
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
 from labkit.analysis.plots.legends import DRAWN_TEXTS, LegendEntries, add_row_legend, label_y_axis, set_default_label
@@ -62,7 +63,6 @@ from labkit.errors import BadInput
 from labkit.results.run_selection import RunReference
 from labkit.results.store import Run
 
-_DEFAULT = ("throughput", "latency", "cpu", "memory", "disk", "load_average")
 _COLUMN_METRICS = {
     "errors_per_minute": replace(PLOT_METRICS["errors"], unit="per minute", columns=("errors_per_minute",)),
     "load1": replace(PLOT_METRICS["load_average"], columns=("load1",), lines=PLOT_METRICS["load_average"].lines[:1]),
@@ -97,7 +97,8 @@ def side_by_side(
         runs: a dict of titles and runs, a list of runs, or one run. Run names also work. A run of several workloads
             or arms gets a column for each.
         metrics: names such as node_load, errors, waits, network, lag and connections; docs/reports.md lists them all.
-            By default throughput, latency, cpu, memory, disk and load_average, and errors if there are any.
+            By default throughput, latency, cpu, memory, disk and node_load, and errors if there are any. If no run
+            measured node_load, the host's load_average replaces it.
             The name of a query of `sample=` also works, as do errors_per_minute, which counts requests by send time,
             and load1, the load average without the runnable tasks.
         ax: the Axes to draw into, for one metric of one run.
@@ -116,11 +117,12 @@ def side_by_side(
     Each node has one colour, as has each busy container of a Compose project. Faults and other operations are vertical
     lines. A metric that was not measured is replaced by the reason. Raises BadInput, listing all invalid arguments.
     """
-    names = list(_DEFAULT if metrics is None else [metrics] if isinstance(metrics, str) else metrics)
     columns = _select_columns(runs, workload, arm, request)
     given_axes = None if ax is None and axes is None else np.array(ax if axes is None else axes, dtype=object)
-    if metrics is None and given_axes is None and any(c.requests["failures_per_minute"].any() for c in columns):
-        names.insert(1, "errors")
+    if metrics is None:
+        names = _choose_default_metrics(columns, has_fixed_rows=given_axes is not None)
+    else:
+        names = [metrics] if isinstance(metrics, str) else list(metrics)
     _check_arguments(names, columns, given_axes, figsize)
     grid = _create_axes_grid(len(names), columns, figsize) if given_axes is None else given_axes.reshape(len(names), -1)
     label = "" if label is None else str(label)
@@ -176,7 +178,10 @@ class _FigureColumn:
     def read_rows(self, metric: MetricDefinition) -> pd.DataFrame:
         if metric.frame == "per_second":
             return self.requests.reindex(columns=sorted({"second", "failures_per_minute", *metric.columns}))
-        return filter_rows(metric_series.read_rows(self.run, metric, binned=True), **self.selection)
+        rows = filter_rows(metric_series.read_rows(self.run, metric, binned=True), **self.selection)
+        if metric.key == "disk" and list_nodes_with_overcounted_writes(self.run):  # The sum would have only the reads.
+            return rows.iloc[:0]
+        return rows
 
     @cached_property
     def faults(self) -> list[Annotation]:
@@ -217,6 +222,14 @@ def _select_columns(
                 heading = f"{_name_workload(title, wanted or name)}, {arm_label(arm_name)}"
             columns.append(_FigureColumn(heading, run, rows, {"workload": name, "arm": arm_name}))
     return columns
+
+
+def _choose_default_metrics(columns: Sequence[_FigureColumn], *, has_fixed_rows: bool) -> list[str]:
+    has_node_load = any(column.resources["node_load"].notna().any() for column in columns)
+    names = ["throughput", "latency", "cpu", "memory", "disk", "node_load" if has_node_load else "load_average"]
+    if not has_fixed_rows and any(column.requests["failures_per_minute"].any() for column in columns):
+        names.insert(1, "errors")
+    return names
 
 
 def _name_workload(title: str, workload: str) -> str:

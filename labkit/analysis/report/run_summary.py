@@ -95,7 +95,6 @@ def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answ
             *warn_about_missing_metrics(run),
             *(caveats.warn_about_unflushed_commits(run) if run.record.load_writes else ()),
             *caveats.warn_about_unknown_cpu_use(run),
-            *caveats.warn_about_overcounted_disk_writes(run),
         ],
         "settings": server_settings.describe_decisive_settings(run),
         "conditions": run_conditions.describe_conditions(run),

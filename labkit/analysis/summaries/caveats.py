@@ -14,7 +14,7 @@ from labkit._internal.number_formatting import (
 )
 from labkit.analysis import frames
 from labkit.analysis.formatting import format_arm_with_article
-from labkit.analysis.frames import block_stats, disk_write_counter
+from labkit.analysis.frames import block_stats
 from labkit.analysis.frames.host_cpu import describe_disturbed_turns, describe_external_cpu, summarize_cpu_interference
 from labkit.analysis.frames.measured_blocks import (
     group_blocks_by_workload_and_arm,
@@ -97,12 +97,6 @@ def warn_about_unknown_cpu_use(run: Run) -> list[Caveat]:
     phrase = "The run did not record whether other programs used the machine"
     is_unknown = frames.unaccounted(run) and summarize_cpu_interference(run) is None
     return [Caveat(phrase=phrase, tag="")] if is_unknown else []
-
-
-def warn_about_overcounted_disk_writes(run: Run) -> list[Caveat]:
-    """Warn if the run shows notable disk writes that came from the old counter, which can be far too high."""
-    is_overcounted = disk_write_counter.has_notable_overcounted_writes(run)
-    return [Caveat(phrase=disk_write_counter.OVERCOUNT_WARNING, tag="")] if is_overcounted else []
 
 
 def warn_about_too_few_rounds(rounds: int) -> Caveat:

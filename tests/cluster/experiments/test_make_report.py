@@ -169,10 +169,9 @@ def test_report_page_shows_every_metric_without_a_click(made):
     start = page.index('id="over-time"')
     assert page.count("<details", 0, start) == page.count("</details>", 0, start)
     visible = page[start : page.index("<details", start)]
-    titles = ["Throughput", "Latency", "CPU", "Load average", "Memory", "Disk reads", "Disk writes"]
+    titles = ["Throughput", "Latency", "CPU", "Memory", "Disk reads", "Disk writes"]
     titles += ["Page cache", "Network received", "Network sent"] * (run.record.provider == "docker")
-    if procfs.HAS_PROCFS or run.record.provider == "docker":
-        titles.append("Load of each node")
+    titles.append("Load of each node" if procfs.HAS_PROCFS or run.record.provider == "docker" else "Load average")
     for title in titles:
         if "block I/O" in visible and title.startswith("Disk"):
             continue

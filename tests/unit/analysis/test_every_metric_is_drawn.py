@@ -23,6 +23,8 @@ def list_sampled_lines(metric, rows):
     """Return the names of the lines that have values, independently of `choose_lines`."""
     if metric.frame == "resources":
         rows = rows[rows["metric"].isin(metric.columns) & (rows["node"].eq("host") == (metric.nodes == "host"))]
+        if metric.key == "disk":  # An old run lacks the writes, and so the sum.
+            rows = rows[rows["metric"] == "written_bytes_per_s"]
         if metric.is_per_node:
             return set(rows["node"])
     columns = set(rows["metric"] if metric.frame == "resources" else rows.dropna(axis="columns", how="all"))
@@ -69,7 +71,8 @@ def check_renderers(run, idle=()):
             else:
                 assert any(metric.title in note and "0 throughout" in note for note in tabs.footnotes), metric.key
         views = {view.title.split(",")[0]: view for view in build_overview_chart(run).views[workload].metrics}
-        for metric, lines in list_sampled(m for m in OVERVIEW_METRICS if m.key != "errors"):
+        omitted = {"errors", "load_average"} if "Load of each node" in views else {"errors"}
+        for metric, lines in list_sampled(m for m in OVERVIEW_METRICS if m.key not in omitted):
             drawn = list_html_lines(views[metric.title], workload) if metric.title in views else set()
             assert drawn == lines - {*idle, *LOCAL_PROCESSES}, metric.key
     return {metric.key for metric, _ in list_sampled(METRICS)}

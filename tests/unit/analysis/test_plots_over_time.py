@@ -1,6 +1,7 @@
 """`side_by_side` and `run.resources()` on the recorded runs of experiments."""
 
 import matplotlib.pyplot as plt
+import numpy as np
 import pytest
 from fixtures.figure_checks import check_legible
 
@@ -86,6 +87,22 @@ def test_main_charts_show_the_errors_and_a_kill_right_after_other_operations(mak
     assert chart.metrics[1].title == "Errors, requests/s"
     assert chart.html().count("kill pg1") == 1
     assert chart.html().count("mark moment") == len(operations) * len(chart.metrics)
+
+
+@pytest.mark.parametrize(("load", "label"), [(5.5, "node load\ntasks"), (None, "host load\ntasks")])
+def test_the_hosts_load_is_a_default_only_if_no_nodes_load_was_measured(make_run, load, label):
+    run = make_run(rounds=1, **ONE_LOAD)
+    if load:
+        t_ns = np.arange(0, run.blocks[-1].to_ns, 10**9 // 2)
+        with run.open_table_writer("samples", "load") as part:
+            names = {"node": ["pg1"] * len(t_ns), "metric": ["load_seconds_total"] * len(t_ns)}
+            part.write(names | {"t_ns": t_ns, "value": t_ns / 1e9 * load})
+    rows = [ax for ax in run.plot().axes if "load" in ax.get_ylabel()]
+    assert [ax.get_ylabel() for ax in rows] == [label]
+    assert np.nanmean(rows[0].lines[0].get_ydata()) == pytest.approx(load or 1.5)
+    (chart,) = build_overview_chart(run).views.values()
+    titles = [metric.title for metric in chart.metrics if metric.title.startswith("Load")]
+    assert titles == ["Load of each node, tasks" if load else "Load average, tasks"]
 
 
 def test_by_users_draws_the_rows_of_the_table_and_circles_errors(make_run):
