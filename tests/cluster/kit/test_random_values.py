@@ -46,7 +46,8 @@ def test_stored_options_are_the_documented_defaults_and_repeat_the_load(make_clu
     for function, run in {labkit.load_test: first, labkit.background_load: writes.run}.items():
         defaults = dict(re.findall(r"(?m)^(\w+) {2,}(\S+)", function.__doc__))
         assert defaults["seed"] == "None"
-        for name in defaults.keys() - {"option", "seed", "hit_ratio"}:  # insert stores no hit_ratio
+        assert run.parameters["processes"] == 1  # the default of `load_test` depends on the load
+        for name in defaults.keys() - {"option", "seed", "processes", "hit_ratio"}:  # insert stores no hit_ratio
             assert run.parameters[name] == ast.literal_eval(defaults[name]), name
 
     not_options = ("provider", "cluster", "replicas", "workload", "on")
