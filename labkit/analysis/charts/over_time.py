@@ -105,6 +105,12 @@ def over_time(
     return ChartTabs("Over time", views, [*load.list_notes(), *footnotes], as_tabs=not metrics)
 
 
+def _choose_overview_metrics(load: _LoadTimeSeries) -> Sequence[MetricDefinition]:
+    if load.build_metric_lines(METRICS_BY_KEY["node_load"]):
+        return [metric for metric in OVERVIEW_METRICS if metric.key != "load_average"]
+    return OVERVIEW_METRICS
+
+
 def build_overview_chart(run: Run) -> Chart:
     """Draw the main metrics of a load: a figure per workload, with a row per metric and a column per arm.
 
@@ -113,10 +119,7 @@ def build_overview_chart(run: Run) -> Chart:
     load = _LoadTimeSeries([run], [], (), servers_only=True)
     rows: dict[str, list[PlotRows]] = {workload: [] for workload in load.rows}
     missing: dict[str, list[str]] = {}
-    has_node_load = bool(load.build_metric_lines(METRICS_BY_KEY["node_load"]))
-    for metric in OVERVIEW_METRICS:
-        if metric.key == "load_average" and has_node_load:
-            continue
+    for metric in _choose_overview_metrics(load):
         lines = load.build_metric_lines(metric)
         if metric.key == "errors" and not any((y > 0).any() for plot in lines.values() for _, y, _ in plot.values()):
             continue
