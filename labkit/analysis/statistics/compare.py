@@ -28,7 +28,7 @@ from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.request_stats import compute_latency_distribution, compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import intervals
-from labkit.analysis.statistics.load_conditions import CHECKSUM, CONDITION_NAMES, compute_script_checksum
+from labkit.analysis.statistics.load_conditions import CONDITION_NAMES
 from labkit.analysis.statistics.run_pairing import (
     RowKey,
     RowPair,
@@ -405,16 +405,7 @@ def parameters(a: RunGroup, b: RunGroup) -> pd.DataFrame:
         {"parameter": entry.thing, "A": " or ".join(entry.a), "B": " or ".join(entry.b)}
         for entry in list_server_differences(a, b)
     ]
-    rows += [*_list_script_differences(a, b), *_list_connection_differences(a, b)]
-    return pd.DataFrame(rows, columns=["parameter", "A", "B"], dtype=object)
-
-
-def _list_script_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any]]:
-    """List the checksums of the scripts, if their text differs despite an equal `workload` parameter."""
-    first, second = (dict.fromkeys(filter(None, map(compute_script_checksum, group))) for group in (a, b))
-    if len({run.parameters.get("workload") for run in (*a, *b)}) > 1 or len(first | second) < 2:
-        return []
-    return [{"parameter": f"script {CHECKSUM}", "A": " or ".join(first), "B": " or ".join(second)}]
+    return pd.DataFrame([*rows, *_list_connection_differences(a, b)], columns=["parameter", "A", "B"], dtype=object)
 
 
 def _list_connection_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any]]:
