@@ -31,8 +31,13 @@ def read_conditions(run: Run, step: float = 0.0) -> Conditions:
 
 def compute_script_checksum(run: Run) -> str:
     """Return a short checksum of the text of a run's scripts; "" if it has none."""
-    of_scripts = "".join(sorted(run.record.scripts.values()))
-    return digests.hash_text(of_scripts)[-_CHECKSUM_CHARS:] if of_scripts else ""
+    of_scripts = sorted(run.record.scripts.values())
+    digest = digests.hash_text("".join(of_scripts)) if len(of_scripts) > 1 else "".join(of_scripts)
+    return shorten_digest(digest)
+
+
+def shorten_digest(digest: str) -> str:
+    return digest.rpartition(":")[2][:_CHECKSUM_CHARS]
 
 
 def describe_conditions(conditions: Conditions) -> list[str]:

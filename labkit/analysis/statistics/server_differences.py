@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from labkit.analysis.statistics.load_conditions import shorten_digest
 from labkit.results.schema import ServerConfiguration
 from labkit.results.store import Run
 
@@ -74,7 +75,7 @@ def _list_script_differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerD
     differences = []
     for name in digests_by_run[0]:
         if all(name in digests for digests in digests_by_run):
-            short_digests = [digests[name].rpartition(":")[2][:6] for digests in digests_by_run]
+            short_digests = [shorten_digest(digests[name]) for digests in digests_by_run]
             differences += _compare_values(f"text of {name}", short_digests, len(a))
     return differences
 
