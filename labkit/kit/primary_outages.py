@@ -36,7 +36,7 @@ class PrimaryOutage(NamedTuple):
 
     def has_false_success(self, writes: Iterable[LoggedWrite], found_keys: Container[str]) -> bool:
         """Return whether the backend reported success for a write that cannot have committed, and has no row."""
-        return any(self.contains(write) and _lacks_row(write, found_keys) for write in writes)
+        return any(self.contains(write) and lacks_row(write, found_keys) for write in writes)
 
 
 class _PrimarySighting(NamedTuple):
@@ -57,12 +57,12 @@ def mark_unknown_writes(
         has_false_successes = outage.has_false_success(writes, found_keys)
         for index, write in enumerate(writes):
             is_failure = write.outcome != "ok" or write.key is None
-            if outage.overlaps(write) and (is_failure or (has_false_successes and _lacks_row(write, found_keys))):
+            if outage.overlaps(write) and (is_failure or (has_false_successes and lacks_row(write, found_keys))):
                 marked[index] = write._replace(outcome="unknown")
     return marked
 
 
-def _lacks_row(write: LoggedWrite, found_keys: Container[str]) -> bool:
+def lacks_row(write: LoggedWrite, found_keys: Container[str]) -> bool:
     """Return whether a write was reported as successful, with a key that was not found."""
     return write.outcome == "ok" and write.key is not None and write.key not in found_keys
 
@@ -75,19 +75,21 @@ def list_primary_outages(run: Run, first_primary: str) -> list[PrimaryOutage]:
     operations, samples = list(run.events_of(UserOperation)), _read_sampled_primaries(run)
     sightings = [_PrimarySighting(0, first_primary), *samples]
     sightings += [_PrimarySighting(event.t_ns, event.targets[0]) for event in operations if event.verb == "promote"]
-    sample_lag_ns = 1e9 * float(run.parameters.get("sample_interval_s") or 1) + _SAMPLE_DELAY_NS
     outages = []
     for fault in (event for event in operations if event.verb in _STOPPING_VERBS):
         primary = max(seen for seen in sightings if seen.t_ns <= fault.at_ns).node
-        if primary not in fault.targets:
-            continue
-        repairs = [event for event in operations if _restores_primary(event, fault, primary)]
-        seen_ns = min((seen.t_ns for seen in samples if _shows_return(seen, fault, primary)), default=math.inf)
-        repair_began_ns = min((event.at_ns for event in repairs), default=math.inf)
-        certain_to_ns = seen_ns - sample_lag_ns if seen_ns < repair_began_ns else repair_began_ns
-        to_ns = min([seen_ns, *(event.t_ns for event in repairs)])
-        outages.append(PrimaryOutage(fault.at_ns, fault.t_ns, certain_to_ns, to_ns))
+        if primary in fault.targets:
+            outages.append(_measure_outage(run, fault, primary, samples))
     return outages
+
+
+def _measure_outage(run: Run, fault: UserOperation, stopped: str, samples: Iterable[_PrimarySighting]) -> PrimaryOutage:
+    repairs = [event for event in run.events_of(UserOperation) if _restores_primary(event, fault, stopped)]
+    repair_began_ns = min((event.at_ns for event in repairs), default=math.inf)
+    seen_ns = min((seen.t_ns for seen in samples if _shows_return(seen, fault, stopped)), default=math.inf)
+    sample_lag_ns = 1e9 * float(run.parameters.get("sample_interval_s") or 1) + _SAMPLE_DELAY_NS
+    certain_to_ns = seen_ns - sample_lag_ns if seen_ns < repair_began_ns else repair_began_ns
+    return PrimaryOutage(fault.at_ns, fault.t_ns, certain_to_ns, min([seen_ns, *(event.t_ns for event in repairs)]))
 
 
 def _restores_primary(event: UserOperation, fault: UserOperation, stopped: str) -> bool:

@@ -6,7 +6,7 @@ import contextlib
 import datetime as dt
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -33,10 +33,6 @@ _UNDO_WARNING = (
     "so this audit does not show what the failover lost; repeat the load, and audit it before the undo"
 )
 _KEYLESS_REMEDY = "make the backend respond to a failed write with status 500, and repeat the load"
-_FALSE_SUCCESS_WARNING = (
-    "the backend reported success while no primary was up, so the rows that are missing after that outage may be "
-    f"failed writes; {_KEYLESS_REMEDY}"
-)
 _UNIQUE_KEY_REMEDY = "give the request a `key` or a `sent_key` that is unique in the table, and repeat the load"
 
 
@@ -103,7 +99,13 @@ class _HttpWrites:
     acknowledged: Counter[str]  # key -> the number of successful responses with that key
     unknown_count: int  # writes with an unknown outcome, with or without a key
     unknown_keys: list[str]
+    missing: list[key_log.LoggedWrite]  # the successes whose key is not on the audited node
+    first_outage_ns: float  # infinite if labkit did not take the primary down
     has_false_successes: bool  # the API reported success while no primary was up, for rows that are missing
+
+    @property
+    def has_loss_before_outage(self) -> bool:
+        return any(write.response_ns < self.first_outage_ns for write in self.missing)
 
     @property
     def successes_without_key(self) -> int:
@@ -168,9 +170,8 @@ def audit(
     has_several_requests = isinstance(target, KeyedWritesTarget) and len(target.requests) > 1
     # The other warnings mean that more rows may be lost than were counted, so they leave a loss proven.
     is_misleading = findings.may_be_wrong_column or bool(lag_warning) or role == "restored node"
-    if findings.skipped_wait and role in stored_audits.FAILOVER_ROLES and not is_misleading:
-        cause = stored_audits.SKIPPED_WAIT_CAUSE
-        result = replace(result, cause=cause, reason=f"{result.reason}; {cause}")
+    if not is_misleading:
+        result = _add_cause(result, findings, role)
     stored = _build_stored_audit(result, role, str(request) if has_several_requests else "", is_misleading)
     _store_audit(run, stored.with_changes(column=column or "", rows_verified=findings.rows_verified), history)
     notebook_runs.record_after_cell(run)
@@ -204,6 +205,14 @@ def _require_write_target(
 def _add_warning(result: RowAudit, warning: str) -> RowAudit:
     """Return `result` with one more warning. An audit with a warning does not pass."""
     return replace(result, passed=False, reason=f"{result.reason}; {warning}", warnings=(*result.warnings, warning))
+
+
+def _add_cause(result: RowAudit, findings: _Findings, role: stored_audits.AuditedRole) -> RowAudit:
+    """Return `result` with the cause of its loss, if the backend skipped the wait for a replica before a failover."""
+    if not findings.skipped_wait or role not in stored_audits.FAILOVER_ROLES:
+        return result
+    cause = stored_audits.SKIPPED_WAIT_CAUSE
+    return replace(result, cause=cause, reason=f"{result.reason}; {cause}")
 
 
 def _was_failover_undone_since(run: Run, node: Node) -> bool:
@@ -347,20 +356,10 @@ def _audit_http_writes(
     column: key_lookup.KeyColumn,
 ) -> _Findings:
     """Look up the keys of one HTTP request in `column`, and check whether the count of lost rows can be trusted."""
-    outages = primary_outages.list_primary_outages(run, target.primary)
-    logged = [write for write in key_log.read_logged_writes(run.path) if write.request == request]
-    possible_writes = [
-        write for write in primary_outages.mark_unknown_writes(logged, outages) if write.outcome != "fail"
-    ]
-    rows = key_lookup.look_up_keys(connection, column, [write.key for write in possible_writes if write.key])
-    writes = _group_by_outcome(logged, outages, rows)
+    writes, rows = _look_up_writes(run, target, request, connection, column)
     lost = [key for key in writes.acknowledged if key not in rows]
-    outage_ns = min((outage.from_ns for outage in outages), default=math.inf)
-    lost_writes = [write for write in writes.successes if write.key and write.key not in rows]
 
-    warnings = _warn_of_responses_without_key(writes)
-    if writes.has_false_successes and any(write.sent_ns > outage_ns for write in lost_writes):
-        warnings.append(_FALSE_SUCCESS_WARNING)
+    warnings = _warn_of_responses_without_key(writes) + _warn_of_false_successes(writes)
     lacks_every_key = bool(lost) and len(lost) == len(writes.acknowledged)
     may_be_wrong_column = (
         lacks_every_key
@@ -385,8 +384,7 @@ def _audit_http_writes(
         _build_http_audit(node, column, writes, lost, recovered, warnings),
         rows_verified=not check.warnings,
         may_be_wrong_column=may_be_wrong_column or check.has_older_rows,
-        skipped_wait=any(write.response_ns < outage_ns for write in lost_writes)
-        and _must_have_every_commit(run, target, node, connection, column),
+        skipped_wait=writes.has_loss_before_outage and _must_have_every_commit(run, target, node, connection, column),
     )
 
 
@@ -400,13 +398,22 @@ def _must_have_every_commit(
     return is_synchronous and replica_guarantee.is_proven_freshest(run, target.primary, node, connection)
 
 
+def _look_up_writes(
+    run: Run, target: KeyedWritesTarget, request: str, connection: sql.Connection, column: key_lookup.KeyColumn
+) -> tuple[_HttpWrites, dict[str, key_lookup.FoundRows]]:
+    """Return the logged writes of one request, and their rows. During an outage, the rows decide the outcome."""
+    outages = primary_outages.list_primary_outages(run, target.primary)
+    logged = [write for write in key_log.read_logged_writes(run.path) if write.request == request]
+    presumed = primary_outages.mark_unknown_writes(logged, outages)
+    keys = [write.key for write in presumed if write.key is not None and write.outcome != "fail"]
+    rows = key_lookup.look_up_keys(connection, column, keys)
+    return _group_by_outcome(logged, outages, rows), rows
+
+
 def _group_by_outcome(
-    logged: Sequence[key_log.LoggedWrite],
-    outages: Sequence[primary_outages.PrimaryOutage],
-    rows: Mapping[str, key_lookup.FoundRows],
+    logged: Sequence[key_log.LoggedWrite], outages: Sequence[primary_outages.PrimaryOutage], found_keys: Container[str]
 ) -> _HttpWrites:
-    """Group the writes of one request by their outcome, which an outage of the primary can make unknown."""
-    writes = primary_outages.mark_unknown_writes(logged, outages, rows)
+    writes = primary_outages.mark_unknown_writes(logged, outages, found_keys)
     successes = [write for write in writes if write.outcome == "ok"]
     unknown = [write for write in writes if write.outcome == "unknown"]
     return _HttpWrites(
@@ -414,7 +421,9 @@ def _group_by_outcome(
         acknowledged=Counter(write.key for write in successes if write.key is not None),
         unknown_count=len(unknown),
         unknown_keys=[write.key for write in unknown if write.key is not None],
-        has_false_successes=any(outage.has_false_success(logged, rows) for outage in outages),
+        missing=[write for write in successes if primary_outages.lacks_row(write, found_keys)],
+        first_outage_ns=outages[0].from_ns if outages else math.inf,
+        has_false_successes=any(outage.has_false_success(logged, found_keys) for outage in outages),
     )
 
 
@@ -432,6 +441,14 @@ def _warn_of_responses_without_key(writes: _HttpWrites) -> list[str]:
         return []
     responses = format_quantity(writes.successes_without_key, "successful response")
     return [f"{responses} had no key, so those writes were not looked up and count as unknown; {_KEYLESS_REMEDY}"]
+
+
+def _warn_of_false_successes(writes: _HttpWrites) -> list[str]:
+    """Return a warning if rows are missing after an outage in which the API reported failed writes as successful."""
+    if not writes.has_false_successes or not any(write.sent_ns > writes.first_outage_ns for write in writes.missing):
+        return []
+    cause = "the backend reported success while no primary was up"
+    return [f"{cause}, so the rows that are missing after that outage may be failed writes; {_KEYLESS_REMEDY}"]
 
 
 def _warn_of_duplicate_rows(
