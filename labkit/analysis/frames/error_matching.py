@@ -17,7 +17,9 @@ from labkit.analysis.frames.request_stats import is_api_load
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
 
-_CLOCK_TOLERANCE_NS = 150_000_000  # An entry without a timestamp is placed in the middle of a poll of 0.25 s.
+# Docker timestamps a line a little late. An entry without a timestamp is placed in the middle of a poll of 0.25 s.
+_MIN_TOLERANCE_NS, _MAX_TOLERANCE_NS = 25_000_000, 150_000_000
+_MAX_TOLERANCE_SHARE = 0.125  # of the mean time between failures; with more, any error would coincide with one
 _MIN_SHARE_DURING_FAILURES = 0.8
 _MAX_ERRORS_PER_FAILURE = 5  # A backend may retry a query.
 _MIN_API_ERRORS = 10  # Fewer can coincide with failures by chance, and an HTTP failure need not involve a server.
@@ -59,9 +61,11 @@ def read_failed_requests(run: Run, blocks: Sequence[LoadBlock]) -> FailedRequest
     _, starts_ns, latencies_ns = rows[np.isin(rows[:, 0], [block.block for block in blocks])].T
     measured = sum(sum(block.sqlstates.values()) for block in blocks)
     explained = sum(count_explained_errors(run, block).total() for block in blocks)
+    interval_ns = sum(block.to_ns - block.from_ns for block in blocks) / max(1, len(starts_ns))
+    tolerance_ns = int(np.clip(_MAX_TOLERANCE_SHARE * interval_ns, _MIN_TOLERANCE_NS, _MAX_TOLERANCE_NS))
     return FailedRequests(
-        starts_ns=starts_ns - _CLOCK_TOLERANCE_NS,
-        ends_ns=starts_ns + latencies_ns + _CLOCK_TOLERANCE_NS,
+        starts_ns=starts_ns - tolerance_ns,
+        ends_ns=starts_ns + latencies_ns + tolerance_ns,
         total=max(measured, len(starts_ns)),
         min_errors=max((measured - explained) / 2, _MIN_API_ERRORS if is_api_load(run) else 1),
     )

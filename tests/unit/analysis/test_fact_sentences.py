@@ -57,8 +57,9 @@ def test_error_that_coincides_with_the_failures_is_preferred_to_a_more_frequent_
     run = make_run(workloads=("get-user",), arms=ARMS[:1], rounds=1, block_s=2.0, rate=200.0, vus=8, failures=failures)
     run = add_errors(run, {"57P01": 50}, ['role "root" does not exist'] * 60)
     assert not list_run_facts(run)
-    entry = {"t_ns": run.blocks[0].warm_until_ns + 10**8, "node": "pg1", "level": "ERROR", "message": "deadlock"}
-    json_files.append_json_lines(run.path / layout.SERVER_LOG, [entry] * 50)
+    starts_ns = run.table("ops").query("outcome != 'ok'")["start_ns"].tolist()
+    entry = {"node": "pg1", "level": "ERROR", "message": "deadlock"}
+    json_files.append_json_lines(run.path / layout.SERVER_LOG, [entry | {"t_ns": t_ns} for t_ns in starts_ns])
     (fact,) = list_run_facts(labkit.open_run(run.path))
     assert "“deadlock” 50 times" in fact.phrase
     assert fact.explains_failures
