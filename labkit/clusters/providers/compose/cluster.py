@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from labkit._internal.numpy_values import unwrap_numpy
@@ -17,7 +17,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.operations import Operation
-from labkit.clusters.providers.compose import checks, managers, primaries, replication, saved_settings
+from labkit.clusters.providers.compose import checks, managers, primaries, replication, saved_settings, separate_servers
 from labkit.clusters.providers.compose.containers import ServiceContainer
 from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
 from labkit.clusters.providers.compose.node import ComposeNode
@@ -58,7 +58,7 @@ class ComposeCluster(Cluster):
         database: the database that `sql`, SQL workloads and audits use.
     """
 
-    _UNLISTED = ("describe_hindered_containers",)
+    _UNLISTED = ("connect_to_separate_servers", "describe_hindered_containers")
 
     def __init__(
         self, source: ProjectEngine, project: str, nodes: list[ComposeNode], *, database: str, image: str, version: str
@@ -103,6 +103,13 @@ class ComposeCluster(Cluster):
                 )
         frozen = [name for name, container in self.containers.items() if container.is_paused()]
         return [*sentences, *(f"{name} is frozen; `.containers[{name!r}].start()` resumes it." for name in frozen)]
+
+    def connect_to_separate_servers(self) -> Iterator[tuple[str, sql.Connection]]:
+        """Yield the name of each server outside the cluster that also has `database`, and a connection to close."""
+        others = self._compose_nodes[0].control.list_other_containers(self.nodes)
+        return separate_servers.connect_to_separate_servers(
+            self._engine, self.name, others, self._records.system_identifier, self.database
+        )
 
     def check(self, *, blocking_only: bool = False) -> pd.DataFrame:
         """Find what would stop a failover, a loss experiment or an undo. Nothing is changed.

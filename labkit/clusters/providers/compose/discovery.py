@@ -21,9 +21,10 @@ from labkit.clusters.providers.compose.data_directory import ServerControlWithFi
 from labkit.clusters.providers.compose.logins import DEFAULT_USER, Login
 from labkit.clusters.providers.compose.node import ComposeNode
 from labkit.clusters.providers.compose.operable_node import OperableNode
-from labkit.clusters.providers.compose.project import ProjectEngine, list_host_names
+from labkit.clusters.providers.compose.project import LISTED_PROJECT, ProjectEngine, list_host_names
 from labkit.clusters.providers.compose.project_paths import PROJECT_LABEL
 from labkit.clusters.providers.compose.records import UNFINISHED_UNDO, StackRecords
+from labkit.clusters.providers.compose.separate_servers import REPLICA_ADVICE, describe_separate_servers
 from labkit.clusters.providers.compose.servers import Server, find_servers
 from labkit.clusters.providers.docker.engine import Container
 from labkit.errors import BadInput, ClusterError
@@ -58,7 +59,8 @@ def compose(
         service: if the project has several clusters, the service of any server in the one that you want. By default,
             labkit takes the only cluster that has replicas.
 
-    Prints a line for each problem that would make a failover fail; `stack.check()` lists all problems.
+    Prints a line for each problem that would make a failover fail; `stack.check()` lists all problems. Also names the
+    PostgreSQL servers that are not in the cluster. A list with such a server is refused, unless you pass `service`.
 
     If labkit runs in a container, that container joins the servers' network until `stack.close()` or Python's exit.
     The folder may then be a path of the host.
@@ -68,21 +70,20 @@ def compose(
     server responds, and ProviderUnavailable without Docker.
     """
     refuse_import_on_windows(__name__)
-    optional = {"database": database, "user": user, "password": password, "service": service}
-    problems = [f"{name}: must be a string" for name, value in optional.items() if not isinstance(value, str | None)]
-    is_list = isinstance(project, list | tuple) and all(isinstance(name, str) for name in project)
-    if not (is_list or isinstance(project, str | os.PathLike)) or not project:
-        problems.insert(0, "project: must be the name or the folder of a Compose project, or a list of container names")
-    if problems:
-        raise BadInput(problems, subject="arguments")
+    _check_arguments(project, database=database, user=user, password=password, service=service)
     source = ProjectEngine()
     name = source.resolve_project(project)
     containers = source.containers(name)
-    servers = _choose_cluster(name, containers, service)
+    all_servers = find_servers(containers)
+    servers = _choose_cluster(name, containers, all_servers, service)
     members = [containers[member] for member in servers]
     clients = [container for other, container in containers.items() if other not in servers]
     if (own := source.labkit_container) and own.labels.get(PROJECT_LABEL) == name:
         clients.append(own)  # A dev container's variables may name the login and the database.
+    separate = _list_separate_servers(name, all_servers, servers)
+    if separate and name == LISTED_PROJECT and service is None:
+        remedy = make_text_remedy(f"correct the list, or the servers: {REPLICA_ADVICE}")
+        raise BadInput(f"project: {describe_separate_servers(separate)}", remedy=remedy)
     source.join_networks(members)
     mentioned = _list_logins(members, servers.values(), clients)
     secrets = {password or "", *(login.password for login in mentioned)}
@@ -109,25 +110,45 @@ def compose(
     _inspect_nodes(nodes)
     image = containers[control.name].attrs["Config"]["Image"]
     cluster = ComposeCluster(source, name, nodes, database=database, image=image, version=version)
-    _print_problems(cluster, containers)
+    _print_problems(cluster, containers, separate)
     records.write_members(sorted({*servers, *(containers.keys() & records.read_members())}))
     return cluster
 
 
-def _print_problems(cluster: ComposeCluster, containers: Mapping[str, Container]) -> None:
-    """Print what an earlier process has left behind, the nodes that have dropped out, and what stops a failover."""
+def _check_arguments(project: object, **optional: object) -> None:
+    """Raise BadInput if an argument of `compose` has the wrong type."""
+    problems = [f"{name}: must be a string" for name, value in optional.items() if not isinstance(value, str | None)]
+    is_list = isinstance(project, list | tuple) and all(isinstance(name, str) for name in project)
+    if not (is_list or isinstance(project, str | os.PathLike)) or not project:
+        problems.insert(0, "project: must be the name or the folder of a Compose project, or a list of container names")
+    if problems:
+        raise BadInput(problems, subject="arguments")
+
+
+def _print_problems(cluster: ComposeCluster, containers: Mapping[str, Container], separate: Sequence[str]) -> None:
+    """Print what an earlier process has left behind, the servers that are not nodes, and what stops a failover."""
     nodes = cluster.nodes
     dropped = checks.find_dropped_nodes(nodes, containers)
     for sentence in (*cluster.describe_hindered_containers(), *disconnection.describe_leftovers(nodes), *dropped):
         print_notice(str(sentence), in_hand_in=True)
+    if left_out := sorted(set(separate) - {problem.node for problem in dropped}):
+        print_notice(f"Left out of the cluster: {describe_separate_servers(left_out)} ({REPLICA_ADVICE}).")
     for problem in checks.find_problems(nodes, failover_only=True):
         print_notice(str(problem))
 
 
-def _choose_cluster(project: str, containers: Mapping[str, Container], service: str | None) -> dict[str, Server]:
+def _list_separate_servers(project: str, servers: Iterable[str], chosen: Mapping[str, Server]) -> list[str]:
+    """List the servers that have never been in the chosen cluster. `check()` explains how to restore a former node."""
+    members = StackRecords(project, next(iter(chosen.values())).system_identifier).read_members()
+    return [name for name in servers if name not in chosen and name not in members]
+
+
+def _choose_cluster(
+    project: str, containers: Mapping[str, Container], servers: Mapping[str, Server], service: str | None
+) -> dict[str, Server]:
     """Return the servers of the wanted cluster, by service name. Raises BadInput and ClusterError."""
     by_identifier: dict[int, dict[str, Server]] = {}
-    for name, server in find_servers(containers).items():
+    for name, server in servers.items():
         by_identifier.setdefault(server.system_identifier, {})[name] = server
     clusters = list(by_identifier.values())
     if not clusters:

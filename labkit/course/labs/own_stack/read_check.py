@@ -9,16 +9,21 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
 
 import pandas as pd
 
 from labkit._internal.progress import print_notice
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.kit.http_api import ApiRequest
 
-_Sessions = dict[str, list[sql.Connection]]
+_Sessions = dict[str, list[Callable[[], tuple[Any, ...]]]]
+"""For the primary, the replicas and each separate server, the functions that read `_COUNTERS` in an open session."""
+_NODE_GROUPS, _NO_NODE = ("primary", "replicas"), "no node"
 SCANNED_ROWS, SESSIONS, LATENCY_S, COUNTED_ROWS = COSTS = ["scanned_rows", "sessions", "latency_s", "counted_rows"]
 MIN_SCANNED_ROWS = 10_000  # about a millisecond of CPU, or ten times a look-up by key
 # pg_stat_database has the column `sessions` from PostgreSQL 14.
@@ -26,7 +31,8 @@ _COUNTERS = """
 SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0)::float8, coalesce(sum(seq_tup_read), 0)::float8,
        (SELECT coalesce((to_jsonb(d) ->> 'sessions')::float8, 0) FROM pg_stat_database d
         WHERE datname = current_database())
-FROM pg_stat_user_tables"""
+FROM pg_stat_user_tables WHERE relname = ANY(%s)"""
+_TABLES = "SELECT array(SELECT relname::text FROM pg_stat_user_tables)"
 _WINDOW_S, _PAUSE_S = 1.1, 0.02
 _COUNT_S = 3.0
 _MAX_BACKGROUND_SHARE = 0.05
@@ -34,6 +40,7 @@ _IDLE_REPORT_S = 10.5  # PGSTAT_IDLE_INTERVAL, and a margin. No view shows wheth
 _AGREEING_WINDOWS, _MAX_WINDOWS = 3, 11
 _MAX_ROW_SPREAD = 4  # A window misses the rows that its sessions have not reported yet.
 _MIN_SCANS = 0.4  # per request; below 1, because a window's last scans are reported in the next one
+_MIN_SEPARATE_SCANS = 0.1  # per request; a separate server may be one of several that share the reads
 
 
 def find_serving_nodes(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataFrame:
@@ -59,10 +66,17 @@ def add_row_counts(stack: Cluster, requests: Sequence[ApiRequest], estimates: pd
 
 @contextlib.contextmanager
 def _open_sessions(stack: Cluster) -> Iterator[_Sessions]:
-    """Keep a session open on each node, because a gap between the windows would skew their counts."""
+    """Keep a session open on each server, because a gap between the windows would skew their counts.
+
+    Only the primary's tables count, so that a request may also use an unrelated database, or a Citus worker's shards.
+    """
     nodes = {"primary": [stack.primary()], "replicas": stack.replicas()}
     with contextlib.ExitStack() as sessions:
-        yield {name: [sessions.enter_context(node.session()) for node in nodes[name]] for name in nodes}
+        groups = {name: [sessions.enter_context(node.session()) for node in nodes[name]] for name in nodes}
+        for name, connection in stack.connect_to_separate_servers() if isinstance(stack, ComposeCluster) else ():
+            groups[f"separate server {name}"] = [sessions.enter_context(connection)]
+        tables = sql.fetch_row(groups["primary"][0], _TABLES)
+        yield {name: [partial(sql.fetch_row, each, _COUNTERS, tables) for each in groups[name]] for name in groups}
 
 
 def _count_scanned_rows(stack: Cluster, request: ApiRequest) -> tuple[int, float]:
@@ -99,12 +113,21 @@ def measure_requests(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataF
         extra = table.T["search-users"] - table.T["get-user"]
         if min(extra["primary"], -extra["replicas"]) >= _MIN_SCANS:
             served_by["search-users"] = "primary"
+    table = table[[*_NODE_GROUPS, SCANNED_ROWS, SESSIONS, LATENCY_S]]
     return table.round(1).assign(latency_s=table[LATENCY_S].round(3), served_by=list(served_by.values()))
 
 
 def _name_server(scans: pd.Series[float]) -> str:
     """Prefer the replicas, because a backend that reads from them may still look up each token on the primary."""
-    return next((group for group in ("replicas", "primary") if scans[group] >= _MIN_SCANS), "no node")
+    separate = scans.drop([*_NODE_GROUPS, *COSTS], errors="ignore")
+    if separate.max() >= _MIN_SEPARATE_SCANS:
+        return str(separate.idxmax())
+    return next((group for group in ("replicas", "primary") if scans[group] >= _MIN_SCANS), _NO_NODE)
+
+
+def is_separate_server(served_by: str) -> bool:
+    """Return whether a value of `served_by` is a PostgreSQL server outside the cluster."""
+    return served_by not in (*_NODE_GROUPS, _NO_NODE)
 
 
 def _measure_request(groups: _Sessions, request: ApiRequest, background: pd.Series[float]) -> pd.Series[float]:
@@ -151,7 +174,7 @@ def _repeat_request(request: ApiRequest | None, duration_s: float) -> int:
 def _read_counters(groups: _Sessions) -> pd.Series[float]:
     """Return each group's table scans, and the sequentially scanned rows and the sessions of all nodes."""
     counters = pd.Series(0.0, [*groups, SCANNED_ROWS, SESSIONS])
-    for group, connections in groups.items():
-        for connection in connections:
-            counters[[group, SCANNED_ROWS, SESSIONS]] += list(sql.fetch_row(connection, _COUNTERS))
+    for group, readers in groups.items():
+        for read in readers:
+            counters[[group, SCANNED_ROWS, SESSIONS]] += list(read())
     return counters

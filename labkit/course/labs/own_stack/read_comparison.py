@@ -26,6 +26,7 @@ from labkit.analysis.frames.query_samples import read_query_samples
 from labkit.analysis.report.side_by_side_table import format_usage, side_by_side
 from labkit.analysis.summaries.load_comparison import Change, IntervalKind, LoadComparison, estimate_change
 from labkit.course.labs import read_finding
+from labkit.course.labs.own_stack.read_check import is_separate_server
 from labkit.course.labs.own_stack.step_runs import READ_TARGETS, Pair, get_load_facts, get_primary_name
 from labkit.course.labs.read_moves import is_valid
 from labkit.results.store import Run
@@ -237,6 +238,9 @@ class ReadComparison:
     def _describe_unexpected_scans(self) -> Iterator[str]:
         scans = self.tabulate_scans()
         for step, runs in self.pairs[0].items():
+            for query, served_by in get_load_facts(runs[self.queries[0]], step).get(SERVED_BY, {}).items():
+                if is_separate_server(served_by):  # The loads sample only the nodes.
+                    yield f"the {served_by} served {query} {step} the move"
             on_primary = scans[step][get_primary_name(runs[self.queries[0]])]
             on_target = on_primary if step == "before" else 100 - on_primary
             if not scans[step].any():

@@ -12,6 +12,7 @@ import pandas as pd
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.compose.separate_servers import REPLICA_ADVICE
 from labkit.course.labs.own_stack import capacity, read_check, request_costs, second_backend
 from labkit.course.labs.own_stack.discovery import rejected_requests
 from labkit.course.labs.own_stack.discovery.backend_api import BackendApi, describe_request, has_new_users_values
@@ -88,6 +89,8 @@ def check_serving_nodes(
     ):
         reason = f"the wrong nodes served these queries:{rows}\n"
         reason += f"{step.capitalize()} the move, the {target} must serve each query"
+        if any(map(read_check.is_separate_server, table[SERVED_BY])):
+            reason += f". A separate server is not in the cluster: {REPLICA_ADVICE}"
         if stop:
             advice = advice or f"make the backend read from the {target}, by hand or with {_MOVE_PARAMETERS[step]}"
             remedies = [make_text_remedy(f"{advice}, and run this cell again"), _SKIP_CHECK]
