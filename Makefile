@@ -195,7 +195,7 @@ _example-report-lab-4: install
 	mkdir -p build
 	trap 'docker rm --force example-before; docker compose down --volumes' EXIT; trap 'exit 130' INT TERM; \
 	docker compose up --build --detach --wait && \
-	docker compose run --detach --no-deps --name example-before --publish 127.0.0.1:8081:8080 backend && \
+	docker compose run --detach -T --no-deps --name example-before --publish 127.0.0.1:8081:8080 backend && \
 	$(PAPERMILL) notebooks/labs/4_your_own_stack.ipynb build/lab4.ipynb -p project $$COMPOSE_PROJECT_NAME \
 	  -p before_url http://127.0.0.1:8081 -p move_reads 'READ_FROM=replicas $(MOVE)' -p move_reads_back 'READ_FROM=primary $(MOVE)' \
 	  -p allow_undo True -p allow_quota True -p fail_if invalid

@@ -92,7 +92,7 @@ def _run_example() -> Iterator[Callable[[], list[str]]]:
     def recreate_backends() -> list[str]:
         subprocess.run(["docker", "rm", "--force", second], check=False, capture_output=True)
         compose("up", "-d", "--no-deps", "--no-build", "--force-recreate", "--timeout", "0", "backend")
-        compose("run", "-d", "--no-deps", "--name", second, "-p", f"127.0.0.1:{ports[1]}:8080", "backend")
+        compose("run", "-d", "-T", "--no-deps", "--name", second, "-p", f"127.0.0.1:{ports[1]}:8080", "backend")
         return [f"http://127.0.0.1:{port}" for port in ports]
 
     try:

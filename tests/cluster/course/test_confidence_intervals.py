@@ -23,6 +23,7 @@ from fixtures.lab_4_cells import (
 from fixtures.optional_programs import needs
 
 import labkit
+from labkit.clusters.providers.compose.profiles import find_dependency_profiles
 from labkit.course.labs.lab_parameters import OwnStackLab
 from labkit.course.labs.own_stack import second_backend, stack_lab
 from labkit.course.labs.own_stack.read_comparison import ReadComparison
@@ -171,6 +172,25 @@ def test_removal_names_no_command_without_docker(monkeypatch, tmp_path):
         assert "docker" not in second_backend.describe_removal(url)
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("override", "profiles"),
+    [
+        ("", []),
+        ("services: {app: {depends_on: {cache: {}}, ports: !override [80]}}", ["fast"]),
+        ("services: {db: {profiles: [data, all], ports: !reset []}}", ["data"]),
+        (None, None),
+    ],
+)
+def test_only_the_profile_of_a_dependency_is_needed(tmp_path, override, profiles):
+    files = [tmp_path / "compose.yaml", tmp_path / "override.yaml"]
+    files[0].write_text("services: {app: {depends_on: [db], profiles: [web]}, db: {}, cache: {profiles: [fast]}}")
+    if override is not None:
+        files[1].write_text(override)
+    labels = {"com.docker.compose.project.config_files": ",".join(map(str, files))}
+    assert find_dependency_profiles(labels, {"app", "db", "cache"}) == profiles
+
+
 @needs("docker")
 def test_printed_commands_start_and_remove_a_second_backend(tmp_path, monkeypatch):
     def depend_on_profile(services):
@@ -188,6 +208,7 @@ def test_printed_commands_start_and_remove_a_second_backend(tmp_path, monkeypatc
         (start,) = re.findall(r"(?m)^ +(docker .*)", advice)
         (before_url,) = re.findall(r'before_url = "(.*?)"', advice)
         assert int(before_url.rpartition(":")[2]) < 32768  # below the ports that Docker assigns
+        assert re.findall(r"--profile \S+| -T ", start) == ["--profile replicas", " -T "]
         shell(f"env -u COMPOSE_PROFILES {start}")
         stack = labkit.compose(project.name)
         lab = labkit.StackLab(project.name, None, "both", allow_undo=False, example="", before_url=before_url)

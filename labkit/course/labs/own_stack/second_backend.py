@@ -16,6 +16,7 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.compose.cluster import ComposeCluster
+from labkit.clusters.providers.compose.profiles import find_dependency_profiles
 from labkit.clusters.providers.compose.project import ProjectEngine
 from labkit.clusters.providers.compose.project_paths import PROJECT_LABEL
 from labkit.clusters.providers.docker.engine import SERVICE_LABEL, Container, translate_errors
@@ -91,17 +92,23 @@ def describe_start(stack: ComposeCluster, url: str) -> str:
                 "For a comparison with a confidence interval, set repeats = 3, and run the cells again from the top."
             )
         port = _choose_port(address.port or 80)
-        # No label records the profiles, and Compose rejects a dependency in an inactive one, even with --no-deps.
-        project = " ".join([*_list_project_options(container.labels), '--profile "*"'])
-        options = f"-d --no-deps --name {service}-before -p 127.0.0.1:{port}:{inner_port} {service}"
+        profiles = find_dependency_profiles(container.labels, _list_services(stack))
+        project = " ".join([*_list_project_options(container.labels), *(f"--profile {p}" for p in profiles or ())])
+        settings = "environment variables and any --profile options" if profiles is None else "environment variables"
+        # Without -T, the backend gets a terminal, which makes each line of its log cost more CPU.
+        options = f"-d -T --no-deps --name {service}-before -p 127.0.0.1:{port}:{inner_port} {service}"
         return (
             "For a comparison with a confidence interval, start a second backend now. Run this on the host, in the "
-            "project's folder, with the environment variables with which you started the stack:\n\n"
+            f"project's folder, with the {settings} with which you started the stack:\n\n"
             f"    docker compose {project} run {options}\n\n"
             f'Then set before_url = "{address.scheme}://127.0.0.1:{port}{address.path}", '
             "and run the cells again from the top."
         )
     return ""
+
+
+def _list_services(stack: ComposeCluster) -> set[str]:
+    return {each.labels[SERVICE_LABEL] for each in ProjectEngine().containers(stack.name).values()}
 
 
 def describe_removal(before_url: str) -> str:
