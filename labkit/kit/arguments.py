@@ -66,6 +66,7 @@ Targets = NodeSelection | Mapping[str, NodeSelection]
 _ROLE_DESCRIPTIONS = {"primary": "the primary", "replica": "a replica", "subscriber": "a subscriber"}
 _NODE_GROUPS = {"primary": names.PRIMARY_ONLY, "replicas": names.REPLICAS, "all": names.ALL_NODES}
 _FOREVER_S = 1e9
+_MAX_SCRIPT_NAME_LENGTH = 60
 _CONNECTIONS_PER_DEFAULT_GENERATOR = 8
 
 
@@ -79,6 +80,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
     hit_ratio: float = HIT_RATIO
     workload: str = param("get-user", "a built-in workload, or the name of a script")
     script: str = Field(default="", exclude=True)
+    name: str = param("", "the name of a script in the results; get-user, search-users and insert keep their own")
     on: str = param("", "the names of the targets")
     seed: int = param(20230604, "seed of the values that the load sends; None: a random seed", low=0, high=2**31 - 1)
     seed_is_random: bool = param(False, "whether labkit chose the seed, because the caller gave none")
@@ -101,8 +103,10 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
 
     @functools.cached_property
     def script_mix(self) -> ScriptMix | None:
-        if not self.script:
-            return super().script_mix
+        mix = self._parse_script_text() if self.script else super().script_mix
+        return replace(mix, name=self.name) if mix and self.name else mix
+
+    def _parse_script_text(self) -> ScriptMix:
         script = parse_script(self.script, INLINE_SCRIPT_NAME, parse_variable_definitions(self.define))
         return ScriptMix(INLINE_SCRIPT_NAME, (script,), (1,), ((INLINE_SCRIPT_NAME, self.script),))
 
@@ -120,7 +124,8 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
         unused = (*_NOT_OPTIONS, *(() if self.workload in READ_WORKLOADS else ("users", "hit_ratio")))
         if not self.seed_is_random:
             unused += ("seed_is_random",)
-        return {name: value for name, value in super().as_dict().items() if name not in unused}
+        values = {name: value for name, value in super().as_dict().items() if name not in (*unused, "name")}
+        return values | {"workload": self.workload_names[0]} if self.name else values
 
     def list_generator_limits(self) -> list[int]:
         return [1] if self.workload == INSERT else super().list_generator_limits()
@@ -138,7 +143,14 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
         if self.workload != INSERT:
             given = sorted(self.model_fields_set & {"rows_per_tx", "payload_bytes"})
             problems += [f"{name}: applies only to the workload {INSERT}" for name in given]
-        return problems
+        return problems + self._find_name_problems()
+
+    def _find_name_problems(self) -> list[str]:
+        if len(self.name) > _MAX_SCRIPT_NAME_LENGTH or not self.name.isprintable():
+            return [f"name: {self.name!r:.60} is not one line of at most {_MAX_SCRIPT_NAME_LENGTH} characters"]
+        if self.name == INSERT != self.workload:
+            return [f"name: {INSERT} is the name of a built-in workload; choose another"]
+        return []
 
 
 class HttpLoadTestOptions(LoadTestOptions):

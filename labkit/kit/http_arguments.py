@@ -15,7 +15,7 @@ from labkit.kit.http_api import ApiRequest, HttpApi
 from labkit.kit.parameters.offered_load import OfferedLoadParameters
 from labkit.loadgen.http_api.workload import MAX_REQUEST_NAMES, ApiWorkload
 
-SQL_ONLY_OPTIONS = ("policy", "hit_ratio", "define", "setup", "rows_per_tx", "payload_bytes")
+SQL_ONLY_OPTIONS = ("policy", "hit_ratio", "name", "define", "setup", "rows_per_tx", "payload_bytes")
 COMPARISON_OPTIONS = ("comparison", "turns_s")
 _EXPECTED_REQUESTS = 'expected a request such as api.get("/user/get/{id}", users), or a list of requests'
 _EXPECTED_ARMS = (

@@ -24,6 +24,7 @@ class _SharedKeywords(TypedDict, total=False):
     warmup_s: float | None
     rounds: Integer | None
     hit_ratio: float | None
+    name: str | None
     define: str | None
     setup: str | os.PathLike[str] | None
     seed: Scalar | Integer  # an int; the wider type admits `seed=run.parameters["seed"]`

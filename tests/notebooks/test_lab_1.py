@@ -137,7 +137,8 @@ def test_hand_in_follows_ordinary_edits_of_lab_1(tmp_path):
         assert all(text in evidence for text in (SLOW_SEARCH, "SELECT city FROM users", "users_pkey"))
         assert "LIKE" not in evidence
         assert all(f"\n| {name} | primary only |" in evidence for name in (*rates, "city with quota"))
-        assert "In “city with quota”" in finding
+        assert re.search(r"With [\d.]+ cores per server,.* city (reads|throughput)", finding)
+        assert not re.search(r"\bscript, (replicas|one user)", finding + evidence)
         assert re.search("my own load.*division by zero", evidence)
 
         # After Run All: drop the index, and measure only the search, with several numbers of users.

@@ -88,8 +88,7 @@ def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False
     - metric (str): a column of `run.table()` or `run.resources()`.
     - one column (float) for each arm or title; NaN if the figure was not measured.
 
-    A node's figure is the mean of its rows in `run.resources()`. In a comparison in turns, memory_bytes and connections
-    are instead read once for each arm, while only that arm is connected. Raises BadInput if a run has no load, if a
+    A node's figure is the mean of its rows in `run.resources()`. Raises BadInput if a run has no load, if a
     repetition is listed twice, or if paired lists differ in length.
     """
     groups, rows = group_loads(open_titled_lists(runs), paired=paired), []

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 import pandas as pd
 
-from labkit.analysis.frames import disk_write_counter, node_time_series
+from labkit.analysis.frames import node_time_series
 from labkit.analysis.metric_definitions import MetricDefinition
 from labkit.results.checkers.host_cpu import NON_SERVERS
 from labkit.results.store import Run
@@ -119,8 +119,6 @@ def has_estimated_memory(run: Run) -> bool:
 
 def warn_about_metric(runs: Collection[Run], metric: MetricDefinition) -> str:
     """Return a warning about the metric's accuracy in these runs; empty if there is none."""
-    if disk_write_counter.WRITE_RATE in metric.columns and any(map(disk_write_counter.may_overcount_disk_writes, runs)):
-        return disk_write_counter.OVERCOUNT_WARNING
     if "node_load" in metric.columns and any(map(_has_suspended_servers, runs)):
         return "Time in which the CPU quota suspended a server is not counted"
     if "memory_bytes" in metric.columns and any(map(has_estimated_memory, runs)):

@@ -15,7 +15,6 @@ from labkit.analysis.frames.outside_backend import list_backend_processes
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
 from labkit.analysis.frames.resource_samples import resources, tabulate_resources_in_blocks
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
-from labkit.analysis.frames.solo_readings import replace_shared_samples
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS, METRICS
 from labkit.results.schema import BuiltinFailoverBlock, LoadBlock
 from labkit.results.schema.events import Event, ProbeFailed, ProbeRecovered
@@ -67,7 +66,7 @@ def by_node(run: Run) -> pd.DataFrame:
 def read_samples(run: Run) -> pd.DataFrame:
     """Return `resources` for a load or for failover trials, with the pools' mean waits and without invalid lag."""
     if any(isinstance(block, LoadBlock) for block in run.blocks):
-        samples = replace_shared_samples(run, resources(run))
+        samples = resources(run)
     else:
         trials = iter_rows(block_timeline.tabulate_block_times(run))
         samples = tabulate_resources_in_blocks(run, [_to_load_block(block) for block in trials])

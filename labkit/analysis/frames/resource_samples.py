@@ -18,6 +18,7 @@ from labkit.analysis.frames.measured_blocks import (
 from labkit.analysis.frames.node_outages import find_unreachable_spans
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
 from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.frames.solo_readings import replace_shared_samples
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS, COUNTER_RATES
 from labkit.results.checkers.host_cpu import PROCESS_CPU_SECONDS, SPEED_UNITS
 from labkit.results.schema import TURN_LEAD_OUT_NS, LoadBlock
@@ -55,9 +56,9 @@ def resources(run: Run) -> pd.DataFrame:
 
     A rate is computed from two consecutive samples of the same block. A counter that decreased (after a server restart)
     gives no rate for that interval. An arm that ran for more than ten minutes is divided into 600 bins, and one sample
-    per bin is kept.
+    per bin is kept. In a comparison in turns, memory and connections are each arm's own, as in `run.resources()`.
     """
-    return tabulate_resources_in_blocks(run, list_result_blocks(run))
+    return replace_shared_samples(run, tabulate_resources_in_blocks(run, list_result_blocks(run)))
 
 
 def tabulate_resources_in_blocks(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:

@@ -47,7 +47,7 @@ def test_stored_options_are_the_documented_defaults_and_repeat_the_load(make_clu
         defaults = dict(re.findall(r"(?m)^(\w+) {2,}(\S+)", function.__doc__))
         assert defaults["seed"] == "None"
         assert run.parameters["processes"] == 1  # the default of `load_test` depends on the load
-        for name in defaults.keys() - {"option", "seed", "processes", "hit_ratio"}:  # insert stores no hit_ratio
+        for name in defaults.keys() - {"option", "seed", "processes", "hit_ratio", "name"}:  # no hit_ratio or name
             assert run.parameters[name] == ast.literal_eval(defaults[name]), name
 
     not_options = ("provider", "cluster", "replicas", "workload", "on")

@@ -30,7 +30,7 @@ def record(tmp_path):
             for node, (cpu, load, mib) in (usage | {"adminer": (0, 0, 1)}).items():
                 values = {"cpu_seconds_total": cpu * second, "load_seconds_total": load * second}
                 rows += [(second * 10**9, node, *item) for item in (values | {"memory_bytes": mib * MIB}).items()]
-        run = RunStore(tmp_path).create(RECORDING, {"sample_interval_s": 1.0})
+        run = RunStore(tmp_path).create(RECORDING, {"sample_interval_s": 1.0, "log": ""})
         with run.open_table_writer("samples") as writer:
             columns = map(list, zip(*rows, strict=True))
             writer.write(dict(zip(["t_ns", "node", "metric", "value"], columns, strict=True)))
@@ -97,6 +97,8 @@ def test_table_charts_and_resources_show_solo_readings():
         rows = run.resources().query("workload == 'get-user' and arm == @arm")
         assert (set(rows.memory_bytes), set(rows.connections.round(9))) == ({mib * MIB}, {connections})
         assert rows.active_connections.between(0, connections).all()
+        samples = labkit.frames.resources(run).query("workload == 'get-user' and arm == @arm and node == 'pg1'")
+        assert set(samples.query("metric == 'memory_bytes'").value) == {mib * MIB}
         for metric, expected in (("memory", mib), ("connections", connections)):
             run.plot(metric, arm=arm, ax=(ax := Figure().subplots()))
             assert set(ax.lines[0].get_ydata()) == {expected}

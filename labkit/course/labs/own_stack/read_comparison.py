@@ -20,7 +20,7 @@ from labkit._internal.number_formatting import (
 )
 from labkit.analysis.charts import Chart
 from labkit.analysis.formatting import capitalize_first
-from labkit.analysis.frames.compared_loads import ComparedLoad
+from labkit.analysis.frames.compared_loads import ComparedLoad, is_valid
 from labkit.analysis.frames.load_usage import list_load_usages
 from labkit.analysis.frames.query_samples import read_query_samples
 from labkit.analysis.report.side_by_side_table import format_usage, side_by_side
@@ -28,7 +28,6 @@ from labkit.analysis.summaries.load_comparison import Change, IntervalKind, Load
 from labkit.course.labs import read_finding
 from labkit.course.labs.own_stack.read_check import is_separate_server
 from labkit.course.labs.own_stack.step_runs import READ_TARGETS, Pair, get_load_facts, get_primary_name
-from labkit.course.labs.read_moves import is_valid
 from labkit.results.store import Run
 
 SERVED_BY = "served_by"
