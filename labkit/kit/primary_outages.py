@@ -11,7 +11,7 @@ from labkit.results.schema.events import UserOperation
 from labkit.results.store import Run
 
 _SAMPLE_DELAY_NS = 10**9  # A sample can be stamped this long after its query, so even after a kill.
-_STOPPING_VERBS = ("kill", "stop", "freeze")
+_STOPPING_VERBS = ("kill", "stop", "freeze")  # After "kill-postmaster", backends can still commit for a while.
 
 
 class PrimaryOutage(NamedTuple):
@@ -88,8 +88,12 @@ def _measure_outage(run: Run, fault: UserOperation, stopped: str, samples: Itera
     repair_began_ns = min((event.at_ns for event in repairs), default=math.inf)
     seen_ns = min((seen.t_ns for seen in samples if _shows_return(seen, fault, stopped)), default=math.inf)
     sample_lag_ns = 1e9 * float(run.parameters.get("sample_interval_s") or 1) + _SAMPLE_DELAY_NS
-    certain_to_ns = seen_ns - sample_lag_ns if seen_ns < repair_began_ns else repair_began_ns
-    return PrimaryOutage(fault.at_ns, fault.t_ns, certain_to_ns, min([seen_ns, *(event.t_ns for event in repairs)]))
+    to_ns = min([seen_ns, *(event.t_ns for event in repairs)])
+    if seen_ns < repair_began_ns:
+        return PrimaryOutage(fault.at_ns, fault.t_ns, seen_ns - sample_lag_ns, to_ns)
+    # A failover promotes near its end, and the audit finds the rows that the new primary has acknowledged by then.
+    has_failover = bool(repairs) and repairs[0].verb == "failover"
+    return PrimaryOutage(fault.at_ns, fault.t_ns, to_ns if has_failover else repair_began_ns, to_ns)
 
 
 def _restores_primary(event: UserOperation, fault: UserOperation, stopped: str) -> bool:

@@ -35,7 +35,8 @@ def was_synchronous_throughout(run: Run, primary: str) -> bool:
 
 
 def _changes_synchronous_replication(operation: UserOperation) -> bool:
-    return operation.verb == "synchronous" or any(name in operation.arguments for name in _SETTINGS)
+    """Return whether an operation changes the settings, or the primary whose settings apply."""
+    return operation.verb in ("synchronous", "switchover") or any(name in operation.arguments for name in _SETTINGS)
 
 
 def is_proven_freshest(run: Run, primary: str, node: Node, connection: sql.Connection) -> bool:

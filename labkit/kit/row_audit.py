@@ -46,7 +46,7 @@ class RowAudit:
         lost: acknowledged rows that are not on the node.
         unknown: rows whose outcome the writer never learned, usually because the connection broke. With a request's
             `key` these rows have no known key, so they are in neither `unknown_keys` nor `recovered`. An HTTP write
-            during an outage of the primary is also unknown, unless it reported success and its row is on the node.
+            that was sent while no primary was up is also unknown, unless it reported success and its row is found.
         recovered: rows with an unknown outcome that are on the node.
         acknowledged_keys, lost_keys, unknown_keys, recovered_keys: the keys of those rows, as sorted arrays.
         passed: whether some rows were acknowledged, no row is lost, duplicated or unexpected, and there is no warning.
@@ -359,7 +359,8 @@ def _audit_http_writes(
     writes, rows = _look_up_writes(run, target, request, connection, column)
     lost = [key for key in writes.acknowledged if key not in rows]
 
-    warnings = _warn_of_responses_without_key(writes) + _warn_of_false_successes(writes)
+    defies_quorum = writes.has_loss_before_outage and _must_have_every_commit(run, target, node, connection, column)
+    warnings = _warn_of_responses_without_key(writes) + _warn_of_false_successes(writes, defies_quorum=defies_quorum)
     lacks_every_key = bool(lost) and len(lost) == len(writes.acknowledged)
     may_be_wrong_column = (
         lacks_every_key
@@ -384,7 +385,7 @@ def _audit_http_writes(
         _build_http_audit(node, column, writes, lost, recovered, warnings),
         rows_verified=not check.warnings,
         may_be_wrong_column=may_be_wrong_column or check.has_older_rows,
-        skipped_wait=writes.has_loss_before_outage and _must_have_every_commit(run, target, node, connection, column),
+        skipped_wait=defies_quorum and not writes.has_false_successes,
     )
 
 
@@ -443,12 +444,13 @@ def _warn_of_responses_without_key(writes: _HttpWrites) -> list[str]:
     return [f"{responses} had no key, so those writes were not looked up and count as unknown; {_KEYLESS_REMEDY}"]
 
 
-def _warn_of_false_successes(writes: _HttpWrites) -> list[str]:
-    """Return a warning if rows are missing after an outage in which the API reported failed writes as successful."""
-    if not writes.has_false_successes or not any(write.sent_ns > writes.first_outage_ns for write in writes.missing):
+def _warn_of_false_successes(writes: _HttpWrites, *, defies_quorum: bool) -> list[str]:
+    """Return a warning if the API reports failed writes as successful, and replication does not explain a loss."""
+    has_loss_after_outage = any(write.sent_ns > writes.first_outage_ns for write in writes.missing)
+    if not writes.has_false_successes or not (defies_quorum or has_loss_after_outage):
         return []
     cause = "the backend reported success while no primary was up"
-    return [f"{cause}, so the rows that are missing after that outage may be failed writes; {_KEYLESS_REMEDY}"]
+    return [f"{cause}, so missing rows may be failed writes; {_KEYLESS_REMEDY}"]
 
 
 def _warn_of_duplicate_rows(

@@ -33,7 +33,7 @@ class FailedRequests:
     Attributes:
         starts_ns, ends_ns: their times, widened by the log's imprecision; empty if the run stores only a summary.
         total: their number, with the warm-up if that was stored.
-        min_errors: how often an error must be logged to account for them.
+        min_errors: how many errors must be logged to account for them.
     """
 
     starts_ns: npt.NDArray[np.int64]
@@ -41,22 +41,29 @@ class FailedRequests:
     total: int
     min_errors: float
 
-    def fit_errors(self, times_ns: Sequence[int], *, is_log_truncated: bool) -> bool:
-        """Return whether errors that were logged at `times_ns` can account for these failures."""
+    def coincide_with(self, times_ns: Sequence[int]) -> bool:
+        """Return whether errors at `times_ns` were mostly logged during these failures, and are not too many."""
+        if len(times_ns) > _MAX_ERRORS_PER_FAILURE * self.total:
+            return False
+        if not self.starts_ns.size:
+            return True
+        started, ended = (np.searchsorted(np.sort(each), times_ns) for each in (self.starts_ns, self.ends_ns))
+        return float(np.mean(started > ended)) >= _MIN_SHARE_DURING_FAILURES
+
+    def are_covered_by(self, times_ns: Sequence[int], *, is_log_truncated: bool) -> bool:
+        """Return whether enough of these failures had an error, if errors were logged at `times_ns`."""
         min_errors = min(self.min_errors, _MANY_ERRORS) if is_log_truncated else self.min_errors
-        if not min_errors <= len(times_ns) <= _MAX_ERRORS_PER_FAILURE * self.total:
+        if len(times_ns) < min_errors:
             return False
         if not self.starts_ns.size:
             return True
         errors_ns = np.sort(times_ns)
         errors_per_request = np.searchsorted(errors_ns, self.ends_ns) - np.searchsorted(errors_ns, self.starts_ns)
-        started, ended = (np.searchsorted(np.sort(each), errors_ns) for each in (self.starts_ns, self.ends_ns))
-        share_during_failures = float(np.mean(started > ended))
-        return share_during_failures >= _MIN_SHARE_DURING_FAILURES and int((errors_per_request > 0).sum()) >= min_errors
+        return int((errors_per_request > 0).sum()) >= min_errors
 
 
 def read_failed_requests(run: Run, blocks: Sequence[LoadBlock]) -> FailedRequests:
-    """Read when the requests of `blocks` failed. An error must account for half of those that no operation explains."""
+    """Read when the requests of `blocks` failed. Errors must account for half of those that no operation explains."""
     rows = _read_failure_times(run)
     _, starts_ns, latencies_ns = rows[np.isin(rows[:, 0], [block.block for block in blocks])].T
     measured = sum(sum(block.sqlstates.values()) for block in blocks)

@@ -255,12 +255,11 @@ def _describe_server_error(run: Run, failed: Sequence[LoadBlock]) -> Iterator[Ob
     if not by_template:
         return
     requests = read_failed_requests(run, failed)
-
-    def fits_failures(errors: Sequence[_LoggedError]) -> bool:
-        is_truncated = any(error.node in incomplete_nodes for error in errors)
-        return requests.fit_errors([error.t_ns for error in errors], is_log_truncated=is_truncated)
-
-    fitting = [template for template, errors in by_template.items() if fits_failures(errors)]
+    fitting = [name for name, errors in by_template.items() if requests.coincide_with([e.t_ns for e in errors])]
+    together = [error for template in fitting for error in by_template[template]]  # such as several missing tables
+    is_truncated = any(error.node in incomplete_nodes for error in together)
+    if not requests.are_covered_by([error.t_ns for error in together], is_log_truncated=is_truncated):
+        fitting = []
     # A server without a free slot refuses the backend too, whichever client the log shows.
     if candidates := fitting or list(filter(_NO_CONNECTION_SLOT.search, by_template)):
         template = max(candidates, key=lambda template: len(by_template[template]))

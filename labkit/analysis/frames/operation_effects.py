@@ -32,7 +32,7 @@ _TIMEOUTS = (*CLIENT_TIMEOUT_SQLSTATES, SQLSTATE_DROPPED, "LK004", "55P03", "533
 """Errors from waiting: timeouts, dropped requests, a cancelled wait for a replica, and connections that run out."""
 _UNAVAILABLE = ("08", "57P01", "57P02", "57P03", *_TIMEOUTS)
 _READ_ONLY = ("25006",)
-_HTTP_STATUSES = ("LK2", "LK3", "LK4", "LK5")
+_HTTP_5XX, _HTTP_STATUSES = ("LK5",), ("LK2", "LK3", "LK4", "LK5")
 _ERRORS_BY_SETTING = {
     "statement_timeout": ("57014",),
     "lock_timeout": ("55P03",),
@@ -71,6 +71,7 @@ class OperationEffect:
     from_ns: int
     to_ns: int
     sqlstates: tuple[str, ...]
+    blocks_commits: bool = False  # Commits may wait for a synchronous replica that is missing.
 
     @property
     def stops_nodes(self) -> bool:
@@ -108,8 +109,12 @@ def count_explained_errors(run: Run, block: LoadBlock) -> Counter[str]:
 
 
 def _select_affected_requests(failed: pd.DataFrame, effect: OperationEffect) -> pd.Series[bool]:
-    """Select the failures that `effect` explains. A user's API may query any node, and fail with any status."""
-    causable = (*effect.sqlstates, *_HTTP_STATUSES)
+    """Select the failures that `effect` explains.
+
+    A user's API may query any node. It can report an outage with any status, but otherwise only a 5xx is excused.
+    """
+    is_outage = effect.stops_nodes or effect.blocks_commits
+    causable = (*effect.sqlstates, *(_HTTP_STATUSES if is_outage else _HTTP_5XX))
     sqlstates = [state for state in failed["sqlstate"].unique() if state.startswith(causable)]
     # Allow as much time for working off the queued requests as they had to accumulate.
     recovery_ns = max(RECONNECT_NS, effect.to_ns - effect.from_ns)
@@ -154,7 +159,8 @@ def _derive_effects(
             yield OperationEffect(nodes, from_ns, _NEVER, _ERRORS_BY_SETTING[setting])
     disturbs_replication = verb in (*_FAULT_BY_VERB, "partition", "delay", "limit", "promote", "repoint", "disconnect")
     if (disturbs_replication or verb in ("rejoin", "configure")) and _may_wait_for_replicas(run, earlier):
-        yield OperationEffect(_list_node_names(run), from_ns, _NEVER if verb == "promote" else to_ns, _TIMEOUTS)
+        until_ns = _NEVER if verb == "promote" else to_ns
+        yield OperationEffect(_list_node_names(run), from_ns, until_ns, _TIMEOUTS, blocks_commits=True)
 
 
 def _list_node_names(run: Run) -> set[str]:

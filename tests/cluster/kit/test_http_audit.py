@@ -176,18 +176,19 @@ def test_writes_without_a_primary_are_unknown_and_hide_no_loss(own_cluster, stat
     assert (audit.warnings, audit.cause, labkit.frames.validity(writes.run)) == ((), "", [])
 
 
-def test_error_pages_after_a_failover_count_as_lost_with_a_warning(own_cluster):
+@pytest.mark.parametrize("errors_before_failover", [0, 10])
+def test_error_pages_after_a_failover_count_as_lost_with_a_warning(own_cluster, errors_before_failover):
     own_cluster.synchronous("ANY", 1)
     with serve(own_cluster) as backend:
         backend.error_status = 200
         with labkit.background_load(own_cluster, backend.register(sent_key="name"), vus=2, think_s=0.02) as writes:
             backend.wait_for(10)
             backend.node.kill()
-            backend.wait_for(10, backend.errors)
+            backend.wait_for(errors_before_failover, backend.errors)
             new = own_cluster.failover()
             backend.wait_for(10, backend.errors)
         audit = labkit.audit(writes.run, on=new, table=TABLE, column="name")
-    assert audit.unknown >= 10
+    assert audit.unknown >= max(1, errors_before_failover)
     assert audit.lost > 0
     assert "status 500" in audit.warnings[0]
     assert not audit.cause

@@ -65,6 +65,13 @@ def test_error_that_coincides_with_the_failures_is_preferred_to_a_more_frequent_
     assert fact.explains_failures
 
 
+def test_several_errors_together_explain_the_failures_and_the_most_frequent_is_named(run):
+    messages = [f'relation "{name}" does not exist' for name in "a" * 20 + "b" * 15 + "c" * 15]
+    (fact,) = list_run_facts(add_errors(run, {"LK500": 50}, messages))
+    assert '“relation "a" does not exist” 20 times' in fact.phrase
+    assert fact.explains_failures
+
+
 def test_lack_of_connection_slots_is_stated_even_if_it_explains_few_failures(run):
     (fact,) = list_run_facts(add_errors(run, {"LK500": 50}, ["sorry, too many clients already"], level="FATAL"))
     assert not fact.explains_failures

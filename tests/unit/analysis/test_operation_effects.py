@@ -146,6 +146,12 @@ def test_kill_excuses_any_later_status_of_an_api(tmp_path: Path, sqlstate: str, 
     assert (not frames.validity(run)) == is_excused
 
 
+@pytest.mark.parametrize(("sqlstate", "is_excused"), [("LK401", False), ("LK500", True)])
+def test_finished_switchover_excuses_only_server_errors_of_an_api(tmp_path, sqlstate, is_excused):
+    run = build_load_test(tmp_path, {2: "switchover to pg2"}, errors=[(10, 12, sqlstate)], moves=[(0, API)])
+    assert (not frames.validity(run)) == is_excused
+
+
 def test_error_rate_and_quoted_error_leave_out_the_excused_requests(tmp_path: Path) -> None:
     run = build_load_test(tmp_path, {10: "kill pg1"}, errors=[(1, 1.15, "22012"), (10, END_S, "08001")])
     (problem,) = frames.validity(run)

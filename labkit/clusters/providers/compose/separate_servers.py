@@ -19,7 +19,7 @@ from labkit.clusters.providers.compose.servers import find_servers
 from labkit.clusters.providers.docker.engine import Container
 from labkit.errors import ClusterError
 
-REPLICA_ADVICE = "a replica must start from a pg_basebackup of the primary, not from initdb"
+REPLICA_ADVICE = "to be a replica, a server must start from a pg_basebackup of the primary, not from initdb"
 
 
 def describe_separate_servers(names: Collection[str]) -> str:
