@@ -102,7 +102,8 @@ def compare_command(
 
     A and B are each one run, or several runs with the same parameters, separated by commas. All must be of one
     experiment. A significant difference needs three runs each in A and B. If A is `previous`, it is the run before B.
-    A label stands for all runs that have it. If A or B mixes numbers of users, each number is compared separately.
+    A label stands for all runs that have it. If A or B mixes scripts, numbers of users, rates or connections, each
+    is compared separately.
 
     With --expect, the exit code is 1 unless the runs are valid and every threshold held. --expect also works for
     failover runs.

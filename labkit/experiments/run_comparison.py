@@ -20,6 +20,7 @@ from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import compare as comparison_statistics
 from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.compare import METRICS
+from labkit.analysis.statistics.load_conditions import describe_conditions
 from labkit.analysis.statistics.run_pairing import (
     RowKey,
     RowPair,
@@ -256,7 +257,7 @@ def _list_non_repetition_warnings(pairs: Sequence[_TablePair]) -> list[str]:
 
 
 def _describe_row(workload: str, arm: str, vus: float) -> str:
-    return f"{workload}, {arm}, vus {vus:g}" if vus else f"{workload}, {arm}"
+    return ", ".join([workload, arm, *describe_conditions({"vus": vus})])
 
 
 def _split_table(table: pd.DataFrame) -> dict[RowKey, pd.DataFrame]:

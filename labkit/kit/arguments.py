@@ -148,7 +148,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
     def _find_name_problems(self) -> list[str]:
         if len(self.name) > _MAX_SCRIPT_NAME_LENGTH or not self.name.isprintable():
             return [f"name: {self.name!r:.60} is not one line of at most {_MAX_SCRIPT_NAME_LENGTH} characters"]
-        if self.name == INSERT != self.workload:
+        if self.name == INSERT and self.workload != INSERT:
             return [f"name: {INSERT} is the name of a built-in workload; choose another"]
         return []
 
@@ -287,14 +287,10 @@ def _validate_arguments(
     if seeded := _find_required_users(cluster, values["workload"], targets, problems):
         values["users"] = max(100, seeded.spec.users)
     values |= _derive_options(cluster, targets, given)
-    if has_default_processes := not ("processes" in given or api or in_background):
+    has_default_processes = not ("processes" in given or api or in_background)
+    if has_default_processes:
         values["processes"] = AUTO
-    try:
-        options = (HttpLoadTestOptions if api else LoadTestOptions).build(values).adapt_to_executor(executor)
-    except BadInput as error:
-        raise BadInput([*problems, *error.problems], subject="arguments") from None
-    if problems:
-        raise BadInput(problems, subject="arguments")
+    options = _build_options(HttpLoadTestOptions if api else LoadTestOptions, values, executor, problems)
     if api:
         connections = options.connections if "connections" in given else http_arguments.choose_connection_count(options)
         options = options.model_copy(update={"workload": next(iter(api.values())).name, "connections": connections})
@@ -309,6 +305,19 @@ def _validate_arguments(
     check_sampled_query_connections(options, serving, query_nodes, interleaved=options.interleaves_arms)
     request = ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, {}, queries, live)
     return replace(request, has_default_processes=has_default_processes)
+
+
+def _build_options(
+    kind: type[LoadTestOptions], values: Mapping[str, Any], executor: Executor | None, problems: Sequence[str]
+) -> LoadTestOptions:
+    """Build the options from `values`. Raises BadInput with their problems and the earlier `problems`, if any."""
+    try:
+        options = kind.build(values).adapt_to_executor(executor)
+    except BadInput as error:
+        raise BadInput([*problems, *error.problems], subject="arguments") from None
+    if problems:
+        raise BadInput(problems, subject="arguments")
+    return options
 
 
 def _select_known_options(given: Mapping[str, Any], problems: list[str]) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import pandas as pd
@@ -103,6 +104,12 @@ def _find_pause_starts(run: Run) -> dict[int, int]:
             starts[turn.block] = paused_since.get(turn.arm, workload_turns[0].warm_until_ns)
             paused_since[turn.arm] = turn.to_ns + 1
     return starts
+
+
+def is_at_reported_rate(run: Run, block: LoadBlock) -> bool:
+    """Return False for a trial of a max-throughput search at another rate than the highest sustained one."""
+    found_per_s = run.record.found_per_s
+    return not found_per_s or math.isclose(block.offered_per_s or 0.0, found_per_s)
 
 
 def is_concurrency_sweep(run: Run) -> bool:

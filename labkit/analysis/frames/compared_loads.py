@@ -64,19 +64,21 @@ class ComparedLoad:
         return read_conditions(self.run, self.step)
 
     @cached_property
-    def problems(self) -> list[str]:
-        """The reasons why the load's runs are not valid."""
-        return [problem for run in self.runs for problem in run.answer.problems]
+    def is_valid(self) -> bool:
+        """Whether all runs of the load are valid. Tables and findings give no change for any other load."""
+        return not any(run.answer.problems for run in self.runs)
 
     def list_blocks(self) -> list[LoadBlock]:
         """List the blocks behind the figures. One HTTP request of a mix gets those of the whole mix."""
-        with_loads = [run for run in self.runs if _has_load_blocks(run)]
-        blocks = [block for run in with_loads for block in list_result_blocks(run) if block.arm == self.arm]
-        blocks = [block for block in blocks if self.is_in_step(block)]
+        if self.repetitions:
+            return [block for load in self.repetitions for block in load.list_blocks()]
+        of_run = list_result_blocks(self.run) if _has_load_blocks(self.run) else []
+        blocks = [block for block in of_run if block.arm == self.arm and self.includes(block)]
         return [block for block in blocks if block.workload == self.workload] or blocks
 
-    def is_in_step(self, block: LoadBlock) -> bool:
-        return not self.step or block.vus == self.step
+    def includes(self, block: LoadBlock) -> bool:
+        """Return False for a block at another step of a sweep, or at a rate that a search has not reported."""
+        return block.vus == self.step if self.step else block_timeline.is_at_reported_rate(self.run, block)
 
     @cached_property
     def samples(self) -> pd.DataFrame:
@@ -84,7 +86,7 @@ class ComparedLoad:
         if self.repetitions:
             return pd.concat([load.samples for load in self.repetitions], ignore_index=True)
         rows = filter_rows(node_time_series.by_node(self.run), workload=self.workload, arm=self.arm)
-        if self.step:
+        if self.step or self.run.record.found_per_s:
             spans = [(block.begins_s, block.begins_s + block.measured_s) for block in find_measured_blocks(self)]
             rows = pd.concat(rows[rows["second"].between(*span, inclusive="right")] for span in spans)
         return rows[rows["role"] != "subscriber"]
@@ -116,11 +118,6 @@ class ComparedLoad:
         if metric not in solo_readings.SOLO_METRICS or self.find_solo_reading(node, metric) is not None:
             return False
         return solo_readings.was_measured_in_turns(self.run, self.workload)
-
-
-def is_valid(load: ComparedLoad) -> bool:
-    """Return whether all runs of a load are valid. Tables and findings give no change for any other load."""
-    return not load.problems
 
 
 def open_titled_runs(runs: TitledRuns) -> list[tuple[str, Run]]:
@@ -171,7 +168,7 @@ def find_measured_blocks(load: ComparedLoad) -> Sequence[MeasuredBlock]:
         return []
     groups = group_blocks_by_workload_and_arm(load.run)
     of_arm = next((blocks for workload, arm, blocks in groups if (workload, arm) == (load.workload, load.arm)), [])
-    return [block for block in of_arm if load.is_in_step(block.facts)]
+    return [block for block in of_arm if load.includes(block.facts)]
 
 
 def _has_load_blocks(run: Run) -> bool:
@@ -181,6 +178,8 @@ def _has_load_blocks(run: Run) -> bool:
 def _tabulate_request_figures(run: Run) -> pd.DataFrame:
     if block_timeline.is_concurrency_sweep(run):
         return request_stats.tabulate_sweep_steps(run).rename(columns={"vus": "step"})
+    if run.record.found_per_s:
+        return run.table()
     if _has_load_blocks(run):
         return pd.concat([request_stats.headline(run), request_stats.tabulate_by_request_name(run)])
     loads = node_time_series.per_second(run)[["workload", "arm"]].drop_duplicates()

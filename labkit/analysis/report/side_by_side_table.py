@@ -119,7 +119,7 @@ class _Row:
     def format_cell(self, load: ComparedLoad) -> str:
         """Format a load's figure. The first row marks an invalid load: other workloads may share its column."""
         text = self._format_value(load)
-        return f"{text} (not valid)" if self.metric is _THROUGHPUT and not compared_loads.is_valid(load) else text
+        return f"{text} (not valid)" if self.metric is _THROUGHPUT and not load.is_valid else text
 
     def _format_value(self, load: ComparedLoad) -> str:
         value = self.metric.read_value(load, self.node)
@@ -300,7 +300,7 @@ def _describe_method(row: _Row) -> Iterator[_Note]:
 
 def _describe_counted_requests(runs: Sequence[Run]) -> Iterator[str]:
     if any(run.experiment == "max-throughput" for run in runs):
-        yield "The figures pool all request rates of a run."
+        yield "The figures are those at the highest sustained rate, or of all trials if none was sustained."
     if any(isinstance(run.blocks[0], FailoverBlockBase) for run in runs):
         yield "Throughput and latency are those before the fault."
 

@@ -336,7 +336,10 @@ def list_compared_pairs(a: RunGroup, b: RunGroup) -> list[BlockPair]:
 
 
 def _read_blocks_by_arm(run: Run) -> dict[RowKey, list[MeasuredBlock]]:
-    return {RowKey(workload, arm): blocks for workload, arm, blocks in group_blocks_by_workload_and_arm(run)}
+    return {
+        RowKey(workload, arm): [block for block in blocks if block_timeline.is_at_reported_rate(run, block.facts)]
+        for workload, arm, blocks in group_blocks_by_workload_and_arm(run)
+    }
 
 
 def group_blocks_by_row(run: Run) -> dict[RowKey, list[MeasuredBlock]]:

@@ -13,7 +13,7 @@ from enum import Enum
 from labkit._internal import paths
 from labkit._internal.number_formatting import format_min_to_max, format_quantity, join_with_and
 from labkit.analysis.frames import load_groups
-from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad, is_valid
+from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.load_groups import LoadGroup, RunsByTitle, TitledList
 from labkit.analysis.frames.outside_backend import has_failed_backend, list_backends_of_other_arms
 from labkit.analysis.statistics import compare, intervals
@@ -84,7 +84,7 @@ def estimate_change(baseline: ComparedLoad, candidate: ComparedLoad, metric: str
 
 def _is_comparable(load: ComparedLoad, node: str) -> bool:
     """Return False if a load is not valid or its backend failed, or if `node` is the idle backend of another arm."""
-    if not is_valid(load) or any(has_failed_backend(run, load.arm) for run in load.runs):
+    if not load.is_valid or any(has_failed_backend(run, load.arm) for run in load.runs):
         return False
     return node not in list_backends_of_other_arms(load.run, load.arm)
 
@@ -176,21 +176,23 @@ def _list_given_labels(titled: TitledList) -> list[str]:
 
 
 def _list_unequal_loads(group: LoadGroup) -> Iterator[str]:
-    conditions = {load.heading: _read_conditions(load.list_blocks()) for load in group.loads}
+    conditions = {load.heading: _format_offered_load(load) for load in group.loads}
     known = {heading: values for heading, values in conditions.items() if any(values.values())}  # an import has none
-    for name in ("virtual users", "requests offered per second", "connections"):
+    for name in ("virtual users", "requests offered per second", "connections", "load generators"):
         shown = {heading: values[name] or "none" for heading, values in known.items()}
         if len(set(shown.values())) > 1:
             values = join_with_and([f"{value} in “{heading}”" for heading, value in shown.items()])
             yield f"The loads differ in their {name}: {values}"
 
 
-def _read_conditions(blocks: Sequence[LoadBlock]) -> dict[str, str]:
-    """Return the offered load and the connections as text; "" for a condition that does not apply."""
+def _format_offered_load(load: ComparedLoad) -> dict[str, str]:
+    """Return the offered load, connections and generators as text; "" for a condition that does not apply."""
+    blocks, processes = load.list_blocks(), [run.parameters.get("processes") for run in load.runs]
     values: dict[str, Sequence[float]] = {
         "virtual users": [round(block.vus) for block in blocks if block.vus],
         "requests offered per second": [block.offered_per_s for block in blocks if block.offered_per_s],
         "connections": [sum(block.connections.values()) for block in blocks if block.connections],
+        "load generators": [count for count in processes if isinstance(count, int)],
     }
     return {name: format_min_to_max(numbers) if numbers else "" for name, numbers in values.items()}
 

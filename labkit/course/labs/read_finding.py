@@ -20,7 +20,7 @@ from labkit.analysis.charts import Bar, BarChart, Chart
 from labkit.analysis.charts.markup import TONES, SideBySideCharts, Tone
 from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames import compared_loads, disturbed_blocks, metric_series
-from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad, is_valid
+from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, list_load_usages
 from labkit.analysis.frames.saturation_rules import Saturation, find_saturations
 from labkit.analysis.frames.search_hit_ratio import get_hit_ratio
@@ -216,9 +216,9 @@ def chart_loads(loads_by_query: Mapping[str, Sequence[ComparedLoad]]) -> Chart:
 
 
 def _build_bar(label: str, tone: Tone, baseline: ComparedLoad, load: ComparedLoad, metric: str) -> Bar:
-    if not is_valid(load):
+    if not load.is_valid:
         return Bar(f"{label} (not valid)", load.request_figures[metric], tone=tone)
-    if load is baseline or not is_valid(baseline) or not baseline.request_figures[metric] > 0:
+    if load is baseline or not baseline.is_valid or not baseline.request_figures[metric] > 0:
         return Bar(label, load.request_figures[metric], tone=tone)
     change = estimate_change(baseline, load, metric)
     bar = Bar(label, change.after, small=format_relative_change(change.relative), tone=tone)

@@ -9,7 +9,7 @@ from typing import Any
 
 from labkit._internal.number_formatting import finite_or_none, format_quantity
 from labkit.analysis.frames import compared_loads
-from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad, is_valid
+from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.load_groups import LoadGroup
 from labkit.analysis.frames.request_stats import NOT_SENT
 from labkit.analysis.summaries import paired_changes
@@ -39,7 +39,7 @@ class ReadMove:
 
     @property
     def is_valid(self) -> bool:
-        return is_valid(self.before) and is_valid(self.after)
+        return self.before.is_valid and self.after.is_valid
 
     def compare(self, metric: str) -> KeyFigure:
         """Return the change of a key of `METRIC_LABELS_AND_DIRECTIONS`. It may have no confidence interval."""

@@ -13,6 +13,7 @@ import labkit
 from labkit._internal import paths
 from labkit._internal.number_formatting import format_change_interval, format_relative_change
 from labkit.analysis.frames.compared_loads import REQUEST_METRICS
+from labkit.analysis.statistics import compare
 from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
 from labkit.course.labs.lab_report import build_warnings
 from labkit.results.store import save_script
@@ -242,3 +243,19 @@ def test_brief_form_keeps_the_primary_and_the_cpu_of_the_others(measure):
         "pg2": {"cpu_percent"},
         "pg3": {"cpu_percent"},
     }
+
+
+def test_search_for_the_highest_throughput_has_the_figures_of_its_own_table():
+    run = sample_of("max-throughput")
+    expected = run.table().iloc[0]
+    in_table = labkit.frames.side_by_side(run).query("node == ''").set_index("metric").iloc[:, -1]
+    in_comparison = compare.runs([run], [run]).set_index("metric")["baseline"]
+    for metric in ("requests_per_s", "p50_ms", "p99_ms"):
+        assert in_table[metric] == in_comparison[metric] == pytest.approx(expected[metric])
+
+
+def test_table_names_a_difference_in_load_generators(measure):
+    runs = {"one": measure(), "four": measure()}
+    for run, processes in zip(runs.values(), (1, 4), strict=True):
+        run.record.parameters["processes"] = processes
+    assert "differ in their load generators: 1 in “one” and 4 in “four”" in notes_of(runs)

@@ -65,7 +65,7 @@ def plan_quota(first_loads: Mapping[str, Run], replicas: int = 0) -> QuotaPlan:
     if not (measured := [query for query in percents if percents[query] >= 0]):  # NaN if it was not measured
         raise Declined("the primary's CPU use was not measured")
     load = loads[query := max(measured, key=percents.__getitem__)]
-    if not compared_loads.is_valid(load):
+    if not load.is_valid:
         raise Declined(f"the first load of {query} is not valid, so its CPU use does not show what quota fits")
     used_cpus = percents[query] / 100
     cpus = max(_MIN_QUOTA_CPUS, round(_QUOTA_SHARE * used_cpus, 2))

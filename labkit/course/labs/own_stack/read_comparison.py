@@ -20,7 +20,7 @@ from labkit._internal.number_formatting import (
 )
 from labkit.analysis.charts import Chart
 from labkit.analysis.formatting import capitalize_first
-from labkit.analysis.frames.compared_loads import ComparedLoad, is_valid
+from labkit.analysis.frames.compared_loads import ComparedLoad
 from labkit.analysis.frames.load_usage import list_load_usages
 from labkit.analysis.frames.query_samples import read_query_samples
 from labkit.analysis.report.side_by_side_table import format_usage, side_by_side
@@ -186,7 +186,7 @@ class ReadComparison:
         return f"each query had {format_quantity(len(self.pairs), 'pair')} of loads, with {users}"
 
     def _estimate_valid_changes(self, metric: str) -> dict[str, Change]:
-        valid = {query: loads for query, loads in self._loads.items() if all(map(is_valid, loads))}
+        valid = {query: loads for query, loads in self._loads.items() if all(load.is_valid for load in loads)}
         return {query: estimate_change(before, after, metric) for query, (before, after) in valid.items()}
 
     def _describe_uncertainty(self) -> str:
@@ -268,7 +268,7 @@ def describe_node_cpu(after: Run) -> str:
 
 
 def _describe_change(name: str, before: ComparedLoad, after: ComparedLoad) -> str:
-    if not (is_valid(before) and is_valid(after)):
+    if not (before.is_valid and after.is_valid):
         return f"{name} has no valid comparison"
     change = estimate_change(before, after, "requests_per_s")
     text = f"{name} went from {format_number(change.before)} to {format_number(change.after)} requests/s"

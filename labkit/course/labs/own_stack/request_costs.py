@@ -40,7 +40,7 @@ def describe_costs(facts: FactsByStep) -> Iterator[str]:
     if names := name_connecting_queries(facts):
         yield (
             f"The backend opens a connection for each request of {names} (`pg_stat_database.sessions`). A pool would "
-            "save that work. The nodes' load reads too low, because it misses such short-lived processes."
+            "save that work."
         )
 
 
