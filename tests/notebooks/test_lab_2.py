@@ -46,7 +46,7 @@ def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(request, execution,
     before, positions, after, (header, *counts) = map(read_rows, steps("table"))
     assert [row[1] for row in before[1:] + after[1:]] == ["streaming"] * 3
     assert [row[:2] for row in positions[1:]] == [[name, node] for name in modes for node in ("pg2", "pg3")]
-    assert header[1:] == modes
+    assert header[1:] == [f"{name}, pg3 promoted" for name in modes]
     rows = {(name, node): parse_number(count) for name, node, *_, count in positions[1:]}
     losses = []
     for column, name in enumerate(modes, 1):
@@ -71,6 +71,7 @@ def check_finding(finding, losses, lead):
     assert "disconnected" in page.strong.text
     lines = {item.b.text: item.text for item in page("li") if item.b}
     assert f"pg3, was {lead:,.0f} rows ahead of pg2" in lines["Fault."]
+    assert lines["Fault."].endswith("promoted pg3.")
     assert "ANY 1 commits stopped" in lines["Without a replica."]
     assert "Asynchronous commits went on" in lines["Without a replica."]
     speeds = re.findall(r"([\d,.]+) rows/s\D+([\d,.]+) ms", lines["Cost."])

@@ -50,10 +50,9 @@ class ControlExperiment:
         if error is None:
             print_notice(f"The control has finished. {self.audit}")
             return False
-        if not isinstance(error, Exception):
-            self.failure = "it was interrupted"
+        if not isinstance(error, LabkitError):  # labkit also raises a server's errors as its own
+            self.failure = type(error).__name__ if isinstance(error, Exception) else "it was interrupted"
             return False
-        reason = error.reason if isinstance(error, LabkitError) else f"{type(error).__name__}: {error}"
-        self.failure = reason.partition("\n")[0].rstrip(".: ") or type(error).__name__
+        self.failure = error.reason.partition("\n")[0].rstrip(".: ") or type(error).__name__
         print_notice(f"The control failed, and the lab goes on without it: {error}", stderr=True)
         return True

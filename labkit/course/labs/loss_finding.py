@@ -34,11 +34,16 @@ class _AuditedKill:
     def short_name(self) -> str:
         return _name_mode_briefly(self.mode)
 
-    def describe_loss(self, unit: str = "") -> str:
-        is_stale = kill_finding.is_stale_replica(self.run, self.audit.node)
-        cause = " after the stale replica was promoted" if is_stale else ""
+    @property
+    def has_promoted_stale_replica(self) -> bool:
+        return kill_finding.is_stale_replica(self.run, self.audit.node)
+
+    def describe_loss(self, unit: str = "", *, names_replica: bool) -> str:
         rows = f"{self.audit.lost:,} of {self.audit.acknowledged:,} {unit}".rstrip()
-        return f"{kill_finding.name_mode(self.mode)} lost {rows}{cause}"
+        loss = f"{kill_finding.name_mode(self.mode)} lost {rows}"
+        if not names_replica:
+            return loss
+        return f"{loss} after the {'stale' if self.has_promoted_stale_replica else 'freshest'} replica was promoted"
 
 
 def build_loss_finding(run: Run, audit: RowAudit, control: ControlExperiment, fault: str, cluster: str) -> CellOutput:
@@ -51,7 +56,9 @@ def build_loss_finding(run: Run, audit: RowAudit, control: ControlExperiment, fa
         other_mode = kill_finding.cite_other_mode(cluster, kills[0].mode)
     else:
         kills.append(_AuditedKill(control.run, control.audit))
-        fault += " The other mode had the same load and fault, on its own cluster."
+        fault += f" The other mode had the same load and fault on its own cluster, and promoted {control.audit.node}."
+        if kills[0].has_promoted_stale_replica != kills[1].has_promoted_stale_replica:
+            fault += " Only one mode promoted its stale replica, so the lost rows do not compare the modes."
     lines = {
         "Uncertain count": _describe_uncertain_counts(kills),
         "Other mode": other_mode,
@@ -85,7 +92,10 @@ def _name_mode_briefly(mode: str) -> str:
 def _describe_losses(kills: Sequence[_AuditedKill], control: ControlExperiment) -> str:
     """Return the answer to the lab's title, as one sentence."""
     first, *others = kills
-    sentence = ", and ".join([first.describe_loss("acknowledged rows"), *(kill.describe_loss() for kill in others)])
+    names_replica = any(kill.has_promoted_stale_replica for kill in kills)
+    sentence = first.describe_loss("acknowledged rows", names_replica=names_replica)
+    for kill in others:
+        sentence += f", and {kill.describe_loss(names_replica=names_replica)}"
     if control.failure:
         sentence += f"; the experiment with {kill_finding.name_mode(control.mode)} failed"
     # A joint hand-in quotes only this sentence, and without the disconnection the loss would pass for the usual one.
