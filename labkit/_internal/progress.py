@@ -134,7 +134,7 @@ class Progress:
         if not _active_displays:
             log.info("%s: %s %s to go", self.label, f"{self.total:,.0f}", self.unit)
             if _kernel_accepts_input():
-                self._shows = _NotebookBar(self.label, self._about_s)
+                self._shows = _NotebookBar(self.label, self._about_s, counts_seconds=self.unit == "s")
             else:
                 is_terminal = not _get_ipython_kernel() and sys.stderr.isatty()
                 self._shows = (_TerminalBar if is_terminal else _ProgressLogLines)(self.label, self.total, self.unit)
@@ -188,8 +188,8 @@ def _kernel_accepts_input() -> bool:
 class _NotebookBar:
     """Progress as one line of a cell's output, which remains after the task ends."""
 
-    def __init__(self, label: str, about_s: float) -> None:
-        self._label = f"{label} ({_format_duration(about_s)})" if about_s else label
+    def __init__(self, label: str, about_s: float, *, counts_seconds: bool) -> None:
+        self._about_s, self._counts_seconds = about_s, counts_seconds
         self._task, self._substep, self._bar = label, "", ""
         self._started_at = self._rendered_at = time.monotonic()
         self._handle: Any = None
@@ -197,6 +197,8 @@ class _NotebookBar:
             self._render()
 
     def show(self, done: float, total: float) -> None:
+        if self._counts_seconds:  # The task may have found more work, or fallen behind its plan.
+            self._about_s = max(self._about_s, time.monotonic() - self._started_at + total - done)
         self._bar = f'<progress style="vertical-align:middle" value="{done:.1f}" max="{total or 1:.1f}"></progress>'
         if time.monotonic() - self._rendered_at >= (_UPDATE_INTERVAL_S if self._handle else DELAY_S):
             self._render()
@@ -216,7 +218,8 @@ class _NotebookBar:
 
     def _render(self) -> None:
         substep = f" now: {html.escape(self._substep)}" if self._substep else ""
-        self._update_cell_output(self._label, f"<b>{html.escape(self._label)}</b> {self._bar}{substep}")
+        label = f"{self._task} ({_format_duration(self._about_s)})" if self._about_s else self._task
+        self._update_cell_output(label, f"<b>{html.escape(label)}</b> {self._bar}{substep}")
 
     def _update_cell_output(self, plain: str, markup: str) -> None:
         from IPython.display import display

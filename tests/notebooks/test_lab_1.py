@@ -154,3 +154,18 @@ def test_hand_in_follows_ordinary_edits_of_lab_1(tmp_path):
         assert all(f"search-users with {users}" in finding for users in ("1 user", "2 users"))
         assert "Seq Scan" in evidence
         assert "get-user" not in finding
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="embedded servers have a CPU quota only on Linux")
+@pytest.mark.usefixtures("lab_data")
+def test_slow_first_query_gets_few_users_and_rounds_with_a_quota(tmp_path):
+    with open_lab(1, tmp_path, sends_ids=True, **TINY | {"vus": 40, "duration_s": 0.5, "turns_s": 1.5}) as lab:
+        lab.find("queries = {").source = f'queries = {{"slow": "{SLOW_SEARCH}"}}'
+        for code in ("alone =", "metrics = [", "first = next("):  # saves time
+            lab.notebook.cells.remove(lab.find(code))
+        lab.run_range()
+        finding, evidence = export(lab, tmp_path)
+        assert "0.25 cores per server" in finding
+        assert "4 connections, for 8 virtual users" in evidence
+        assert "duration_s" not in evidence
+        lab.add("assert [block.vus for block in limited.blocks] == [8] * 6, limited.blocks")

@@ -151,7 +151,7 @@ def test_lab_2_reports_a_stale_promotion_and_a_failed_control_and_notices_its_re
         assert "has diverged" in report
         assert "separate run" not in report
         assert labkit.collect(tmp_path)["run"].nunique() == 1
-        assert "| rows | ANY 1 |\n" in report
+        assert "| rows | ANY 1, pg2 promoted |\n" in report
 
         showing_control = [HISTOGRAM, TABLE, COUNTS, WARNINGS]
         reruns = [
@@ -160,4 +160,18 @@ def test_lab_2_reports_a_stale_promotion_and_a_failed_control_and_notices_its_re
             ("another lag", lambda lab: lab.set(lag_s=0.7), [PARAMETERS, CONTROL, CLUSTER, KILL]),
         ]
         check_reruns(lab, FINDING, reruns)
-        assert ", and asynchronous replication lost " in lab.read_text(FINDING)
+        finding = lab.read_text(FINDING)
+        assert re.search(r"stale replica was promoted, and asynchronous replication lost .* freshest replica", finding)
+        assert re.search(r"promoted pg3\. .* do not compare the modes", finding)
+        assert re.search(r"ANY 1, pg2 promoted +asynchronous, pg3 promoted", lab.read_text(COUNTS))
+
+
+def test_lab_2_raises_a_mistake_in_the_control_and_keeps_its_cluster_after_run_all(tmp_path):
+    with open_lab(2, tmp_path, sends_ids=True, interactive=True, vus=2, duration_s=0) as lab:
+        lab.run_range(stop=CONTROL)
+        with pytest.raises(CellExecutionError, match="NameError"):
+            lab.edit("servers = labkit.up(", "servers = lapkit.up(")
+        lab.run_range(CLUSTER)
+        assert "NameError" in lab.read_text(FINDING)
+        lab.run("job.finish()")
+        lab.add("cluster.rejoin(old)\nassert len(old.sql('SELECT * FROM labkit_inserts')) >= audit.acknowledged > 0")

@@ -39,8 +39,7 @@ SHARED_CPU_TAG = "shared CPU"
 _LITTLES_LAW_TAG, _TOO_SHORT_TAG = "short rounds", "too short"
 SHORT_LOAD_TAGS = (_LITTLES_LAW_TAG, _TOO_SHORT_TAG)
 _UNSTEADY_LOAD = (
-    "The load{names} was probably too short for a steady state: measure for longer (`duration_s`), or use fewer "
-    "virtual users"
+    "The load{names} was probably too short for a steady state: measure for longer, or use fewer virtual users"
 )
 _SLOW_WRITE_LOG = (
     "labkit's write log slowed the load, because the data folder is slow: put the clone on a local disk (on Windows, "
@@ -154,7 +153,7 @@ def _warn_about_littles_law(run: Run) -> list[Caveat]:
         phrase = (
             f"Throughput or latency of {worst.workload} on {format_arm_with_article(worst.arm)} is off: by Little's "
             f"law, they give {format_number(worst.in_flight)} busy users, not {worst.vus:,.0f}. "
-            "Measure again, for longer (`duration_s`)"
+            "Measure again, for longer"
         )
     return [Caveat(phrase=phrase, tag=_LITTLES_LAW_TAG)]
 

@@ -18,7 +18,15 @@ from labkit.analysis.charts.notebook_output import display_outputs
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
-from labkit.course.labs import kill_finding, lab_report, measured_metrics, memory_limit, query_listing, read_finding
+from labkit.course.labs import (
+    kill_finding,
+    lab_report,
+    measured_metrics,
+    memory_limit,
+    query_listing,
+    quota_load,
+    read_finding,
+)
 from labkit.course.labs.control_experiment import ControlExperiment
 from labkit.course.labs.lab_parameters import LAB_PARAMETERS, OwnStackLab
 from labkit.course.labs.lab_reservation import (
@@ -121,6 +129,16 @@ class LabJob:
         """Return lab 1's `quota_cpus`, or 0 for embedded servers outside Linux, which cannot have a CPU quota."""
         return quota_cpus if measured_metrics.can_limit_cpu(self._key[0]) else 0
 
+    def fit_quota_load(
+        self, run: Run, quota_cpus: float, *, vus: int, connections: int, duration_s: float
+    ) -> dict[str, Any]:
+        """Return the options of `labkit.load_test` that repeat `run` with a CPU quota on each node.
+
+        They are those given, unless `run` shows that requests would queue for over 2 s, or be too slow for turns. The
+        load then gets at most two users per connection, and up to three rounds that share `duration_s`.
+        """
+        return quota_load.fit_options(run, quota_cpus, vus, connections, duration_s)
+
     def select_metrics(self, run: Run, metrics: Sequence[str]) -> list[str]:
         """Return those `metrics` of a plot that the run has measured, and "errors" only if there were any."""
         return measured_metrics.select_measured(run, metrics)
@@ -168,7 +186,7 @@ class LabJob:
         """Return lab 2's control for an experiment in `mode`: "ANY 1" for "async", and otherwise "async".
 
         The control has a `mode`, and a `label` for its load, which `labkit.collect` and `fail_if` ignore. Use it in a
-        with-block, and set its `run` and `audit` there. An error in that block is not raised; the finding reports it.
+        with-block, and set its `run` and `audit` there. A LabkitError in that block is not raised; the finding has it.
         """
         return ControlExperiment("ANY 1" if mode == "async" else "async", mode_by_hand=mode)
 

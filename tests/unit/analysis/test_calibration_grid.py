@@ -142,7 +142,7 @@ def test_the_loads_that_were_too_short_share_one_warning(tmp_path):
         warnings = group_warnings({name: runs[name] for name in names})
         (warning,) = [each for each in warnings if "too short" in each.text]
         assert warning.runs == short
-        assert "`duration_s`" in warning.text
+        assert "for longer" in warning.text
         assert ("longest latency" in warning.text) == ("queued" in names)
 
 

@@ -72,8 +72,10 @@ def test_finished_bar_reaches_100_percent_and_interrupted_bar_does_not(monkeypat
     assert "100%" in terminal.getvalue()
 
 
-def test_notebook_shows_the_current_task_immediately_and_then_its_outcome(monkeypatch):
-    lines: list[str] = []
+@pytest.fixture
+def lines(monkeypatch):
+    """Imitate an interactive notebook, and return the list of all that it has displayed."""
+    lines = []
 
     def show(data, **_):
         lines.append(data["text/html"])
@@ -82,6 +84,25 @@ def test_notebook_shows_the_current_task_immediately_and_then_its_outcome(monkey
     kernel = SimpleNamespace(get_parent=lambda: {"content": {"allow_stdin": True}})
     monkeypatch.setattr(IPython, "get_ipython", lambda: SimpleNamespace(kernel=kernel))
     monkeypatch.setattr(IPython.display, "display", show)
+    return lines
+
+
+def test_notebook_announces_a_longer_time_if_work_is_added_or_takes_longer(lines, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(progress, "time", clock)
+    with Progress("measuring", 11, "s") as bar:
+        clock.monotonic = lambda: 1.0
+        bar.add_to_total(-11)  # a load replaces its estimate in two steps
+        assert "(11 s)" in lines[-1]
+        clock.monotonic = lambda: 3.0
+        bar.add_to_total(19)
+        assert "(22 s)" in lines[-1]
+        clock.monotonic = lambda: 40.0
+        bar.update(9)
+        assert "(50 s)" in lines[-1]
+
+
+def test_notebook_shows_the_current_task_immediately_and_then_its_outcome(lines):
     with progress.show_step_in_notebook("creating <3> servers", about_s=5):
         assert "creating &lt;3&gt; servers (5 s)" in lines[-1]
     assert "✓" in lines[-1]
