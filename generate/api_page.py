@@ -19,29 +19,23 @@ from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.containers import ServiceContainer
 from labkit.course.labs.control_experiment import ControlExperiment
 from labkit.course.labs.lab_job import LabJob
-from labkit.course.labs.own_stack.discovery.backend_api import BackendApi
-from labkit.course.labs.own_stack.planned_kill import PlannedKill
-from labkit.course.labs.own_stack.quota_loads import ReadLoad
-from labkit.course.labs.own_stack.read_comparison import ReadComparison
+from labkit.course.labs.own_stack.homework_job import HomeworkJob
 from labkit.kit.http_api import ApiRequest, ApiResponse, HttpApi
 
 
 @dataclass(frozen=True)
 class DocumentedClass:
-    """A class of the reference. `variable` names an instance in the headings, and `omitted` members are left out.
-
-    The members `last` follow the others.
-    """
+    """A class of the reference. `variable` names an instance in the headings, and `omitted` members are left out."""
 
     cls: type
     variable: str
     omitted: Collection[str] = ()
-    last: Collection[str] = ()
 
 
 FUNCTIONS = {
     "Starting and finding clusters": ("up", "down", "cluster", "compose", "seed", "start_lab"),
     "Measuring": ("load_test", "background_load", "http", "record", "audit", "run", "explain"),
+    "Checking your backend": ("find_backend", "fit_users", "check_reads"),
     "Analysing runs": (
         *("open_run", "runs", "from_requests", "compare", "compare.arms", "expect", "verdicts", "reference"),
         "collect",
@@ -54,16 +48,6 @@ _RUN_STORAGE_MEMBERS = (
     *("open_table_writer", "record_blocks", "record_event", "set_status", "update"),
     *("epoch_ns", "find_damaged_files", "has_table", "iter_table_batches", "notebook_path"),
 )
-_STACK_LAB_MEMBERS = {
-    *("open_runs", "start_example", "find_backend", "count_rows", "check_writes", "suggest_second_backend"),
-    *("log_in", "move_reads", "check_serving_nodes", "warm_up", "label", "record_run", "keep_first_loads"),
-    *("apply_quota", "check_replicas", "index_by_node", "tabulate_scans", "pool_reads", "show_limits"),
-    *("show_quota_comparison", "check_loads", "plan_kill", "move_reads_back", "describe_failover"),
-    *("tabulate_losses", "show_warnings", "show_finding", "remove_example"),
-}
-_SAVED_LAB_MEMBERS = {"plan_loads", "limit_nodes", "open_comparison", "prepare_kill"}
-_BACKEND_MEMBERS = {"log_in", "define_reads", "define_writes", "tabulate_reads", "tabulate_requests"}
-_READ_COMPARISON_MEMBERS = {"runs", "runs_by_step", "get_first_pair", "tabulate_scans"}
 CLASSES = (
     DocumentedClass(labkit.Cluster, "cluster"),
     DocumentedClass(labkit.TemporaryCluster, "cluster", dir(labkit.Cluster)),
@@ -73,19 +57,14 @@ CLASSES = (
     DocumentedClass(HttpApi, "api"),
     DocumentedClass(ApiRequest, "request", ("prepare_for_load",)),
     DocumentedClass(ApiResponse, "response"),
+    DocumentedClass(labkit.Backend, "backend"),
     DocumentedClass(labkit.BackgroundLoad, "load"),
     DocumentedClass(labkit.Recording, "recording"),
     DocumentedClass(labkit.RowAudit, "audit"),
     DocumentedClass(labkit.Run, "run", _RUN_STORAGE_MEMBERS),
     DocumentedClass(LabJob, "job"),
     DocumentedClass(ControlExperiment, "control_kill", ("mode_by_hand", "runs")),
-    DocumentedClass(
-        labkit.StackLab, "lab", set(dir(labkit.StackLab)) - _STACK_LAB_MEMBERS - _SAVED_LAB_MEMBERS, _SAVED_LAB_MEMBERS
-    ),
-    DocumentedClass(BackendApi, "api", set(dir(BackendApi)) - _BACKEND_MEMBERS),
-    DocumentedClass(ReadLoad, "load"),
-    DocumentedClass(ReadComparison, "reads", set(dir(ReadComparison)) - _READ_COMPARISON_MEMBERS),
-    DocumentedClass(PlannedKill, "plan"),
+    DocumentedClass(HomeworkJob, "job", ("parameters", "show_conditions")),
     DocumentedClass(labkit.Answer, "answer", set(dir(labkit.Answer)) - {"heading"}),
 )
 _PROPERTY_TYPES = (property, functools.cached_property)
@@ -114,7 +93,7 @@ def _render_class(documented: DocumentedClass) -> list[str]:
     cls = documented.cls
     base = next((other.cls for other in CLASSES if other.cls in cls.__bases__), None)
     members = {}
-    for name in sorted(dir(cls), key=lambda name: name in documented.last):
+    for name in dir(cls):
         member = inspect.getattr_static(cls, name, None)
         if isinstance(member, staticmethod):
             member = member.__func__

@@ -19,8 +19,7 @@ from .clusters.providers.compose.cluster import ComposeCluster as ComposeCluster
 from .clusters.providers.compose.containers import ServiceContainer as ServiceContainer
 from .clusters.providers.compose.discovery import compose as compose
 from .course.exercises.ui.notebook_api import exercises as exercises
-from .course.labs.lab_job import start_lab as start_lab
-from .course.labs.own_stack.stack_lab import StackLab as StackLab
+from .course.labs.lab_start import start_lab as start_lab
 from .course.playground.ui.entry_point import playground as playground
 from .course.runtime.entry_point import lesson as lesson
 from .errors import BadInput as BadInput
@@ -81,6 +80,10 @@ from .ha.failover import Policy as Policy
 from .ha.failover import Refused as Refused
 from .ha.temporary.cluster import TemporaryCluster as TemporaryCluster
 from .ha.temporary.factory import cluster as cluster
+from .kit.backend.backend import Backend as Backend
+from .kit.backend.backend import find_backend as find_backend
+from .kit.backend.serving_nodes import check_reads as check_reads
+from .kit.backend.user_fitting import fit_users as fit_users
 from .kit.http_api import ApiRequest as ApiRequest
 from .kit.http_api import ApiResponse as ApiResponse
 from .kit.http_api import HttpApi as HttpApi

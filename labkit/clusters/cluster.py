@@ -20,9 +20,11 @@ from labkit._internal.sync_replication_setting import StandbySelectionMode, Sync
 from labkit.clusters import (
     archiving,
     connection_reuse,
+    cpu_limits,
     disconnection,
     pending_sync_config,
     replay_blockers,
+    replica_isolation,
     replica_lag,
     sql,
     stall_diagnosis,
@@ -602,6 +604,32 @@ class Cluster(UserFacing):
         if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
             self.check_may_be_changed(Operation.SWITCH_WAL)
         archiving.wait_for_archive(self.primary(), deadline_s)
+
+    @contextlib.contextmanager
+    def cpu_quota(self, cpus: float) -> Iterator[None]:
+        """Give every node the same CPU quota during a with-block, as if each had a small machine of its own.
+
+            with cluster.cpu_quota(0.25):
+                run = labkit.load_test(cluster, "get-user", on="replicas")
+
+        The earlier limits return afterwards, also after an error. Raises as `Node.limit_cpu` does.
+        """
+        with cpu_limits.keep_cpu_limits(self.nodes):
+            for node in self.nodes:
+                node.limit_cpu(cpus)
+            yield
+
+    def disconnect(self, replicas: Iterable[Node | str]) -> contextlib.AbstractContextManager[None]:
+        """Call `Node.disconnect` for replicas at the start of a with-block in which you kill the primary.
+
+            with cluster.disconnect(cluster.replicas()):
+                cluster.primary().kill()
+
+        If the block fails, they are reconnected. Otherwise they stay disconnected until a failover or `reconnect()`.
+        A replica that cannot be disconnected is stopped during the block if replication is asynchronous, and otherwise
+        keeps streaming, with a warning.
+        """
+        return replica_isolation.disconnect_replicas(self.primary(), [self.node(each) for each in replicas])
 
     # --- the network between the nodes ------------------------------------------------------------------------------
 

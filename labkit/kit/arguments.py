@@ -203,6 +203,8 @@ class ValidatedLoadTest:
     unresponsive_nodes: Collection[str] = ()
     has_default_processes: bool = False
     """Whether `options.processes` is labkit's default for reads, which does not apply if a script proves to write."""
+    http_workload: object = None
+    """The argument from which `api_arms` are built again after a login."""
 
     def mask_secrets(self, log: str) -> str:
         """Mask the secrets of the HTTP requests in a server's log, which quotes the backend's failed statements."""
@@ -294,8 +296,11 @@ def _validate_arguments(
     if api:
         connections = options.connections if "connections" in given else http_arguments.choose_connection_count(options)
         options = options.model_copy(update={"workload": next(iter(api.values())).name, "connections": connections})
+        if "warmup_s" not in given:
+            options = options.model_copy(update={"warmup_s": http_arguments.choose_warmup_s(options, api)})
         backends = _build_api_targets(api, targets, connections)
-        return ValidatedLoadTest(cluster, options, backends, None, executor, label, note, api, queries, live)
+        request = ValidatedLoadTest(cluster, options, backends, None, executor, label, note, api, queries, live)
+        return replace(request, http_workload=workload)
     options = _fit_connections(cluster, options, on, targets, is_default="connections" not in given)
     if has_default_processes:
         options = _limit_default_generators(options)

@@ -142,6 +142,7 @@ class HttpApi:
     _headers: dict[str, str]
     _login_secrets: list[str] = field(default_factory=list)
     _cookies: dict[str, str] = field(default_factory=dict)
+    _last_login: dict[str, Any] = field(default_factory=dict)
 
     def __repr__(self) -> str:
         return f"<HttpApi {self.origin.url}>"
@@ -175,7 +176,10 @@ class HttpApi:
             cookies: False sends only the token, for a backend that demands a CSRF token along with its session cookie.
 
         A 302 or 303 redirect that sets a cookie is a success, unless it leads to a login or error page.
-        Call `login` again when the session has expired. Raises BadInput if the login is refused.
+        Raises BadInput if the login is refused.
+
+        Each load repeats the last login, so a token must outlast only one load. The earlier session stays if that login
+        fails, or while another load uses it.
         """
         problems = [] if isinstance(scheme, str | None) else ['scheme: expected a word such as "Token", or "" for none']
         if cookies not in (True, False):
@@ -206,7 +210,14 @@ class HttpApi:
             others = {name: text for name, text in self._headers.items() if name.lower() != token_header.lower()}
             self._headers = others | _validate_headers({token_header: value})
         self._cookies, self._login_secrets = kept, secrets
+        self._last_login = {"path": path, "json": json, "data": data, "headers": headers, "service": service}
+        self._last_login |= {"token": token, "scheme": scheme, "token_header": token_header, "cookies": cookies}
         return self
+
+    def repeat_login(self) -> None:
+        """Repeat the last `login`, if there was one. Raises BadInput if it is refused."""
+        if self._last_login:
+            self.login(**self._last_login)
 
     def get(self, path: str, rows: pd.DataFrame | None = None, **options: Unpack[RequestOptions]) -> ApiRequest:
         """Describe a GET request. Nothing is sent until `send()` or a load test. Raises BadInput.

@@ -23,6 +23,7 @@ _EXPECTED_ARMS = (
     'to compare nodes, pass one workload and a dict as `on`, such as on={"primary": "primary", "replicas": "replicas"}'
 )
 _OPEN_LOOP_CONNECTIONS = (32, 1000)
+_WARMUP_SHARE, _MAX_WARMUP_S = 0.25, 5.0
 _MAX_WORKLOAD_NAME_LENGTH = 60
 _MAX_ARM_NAME_LENGTH = 40
 
@@ -31,6 +32,15 @@ def is_http_workload(workload: object) -> bool:
     """Return whether a workload is meant as HTTP requests, although it may be invalid."""
     items = workload if isinstance(workload, list | tuple) else [workload]
     return any(isinstance(item, ApiRequest | HttpApi) for item in items)
+
+
+def list_requests(workload: object) -> list[ApiRequest]:
+    """List the HTTP requests of a workload, with those of all its arms; none for SQL."""
+    if isinstance(workload, Mapping):
+        return list_requests(list(workload.values()))
+    if isinstance(workload, list | tuple):
+        return [request for item in workload for request in list_requests(item)]
+    return [workload] if isinstance(workload, ApiRequest) else []
 
 
 def build_api_arms(workload: object) -> dict[str, ApiWorkload]:
@@ -116,6 +126,14 @@ def list_http_problems(
             argument = "workload" if list(arms) == [API] else f"workload[{arm!r}]"
             problems.append(f"{argument}: {' '.join(str(error).split())}")
     return problems
+
+
+def choose_warmup_s(p: OfferedLoadParameters, arms: Mapping[str, ApiWorkload]) -> float:
+    """Return the default warm-up. A plain load of reads gets a longer one, in which pools and caches fill."""
+    is_plain = len(arms) == 1 and p.rounds == 1 and not p.stages
+    if not is_plain or any(workload.writes for workload in arms.values()):
+        return p.warmup_s
+    return max(p.warmup_s, min(_WARMUP_SHARE * p.duration_s, _MAX_WARMUP_S))
 
 
 def choose_connection_count(p: OfferedLoadParameters) -> int:

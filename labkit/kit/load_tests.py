@@ -23,11 +23,14 @@ from labkit._internal import interrupts, names
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import Progress, print_notice
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import connection_reuse, operation_events, slow_logins, stall_diagnosis
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
+from labkit.clusters.replica_isolation import is_asynchronous
 from labkit.clusters.waiting import wait_until
-from labkit.errors import BadInput, LabkitError, LoadError
+from labkit.errors import BadInput, LabkitError, LoadError, WaitTimeout
+from labkit.kit import http_arguments
 from labkit.kit.arguments import (
     LoadTestOptions,
     Targets,
@@ -38,6 +41,7 @@ from labkit.kit.arguments import (
 )
 from labkit.kit.background_run import BackgroundRun
 from labkit.kit.keyed_writes import prepare_key_logging
+from labkit.kit.login_renewal import renew_logins
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.interleaved_time_slices import measure_arms
 from labkit.kit.measuring.measured_rounds import plan_rounds
@@ -49,7 +53,7 @@ from labkit.kit.option_types import BackgroundLoadKeywords, Integer, LoadTestKey
 from labkit.kit.parameters.offered_load import build_arrival_process
 from labkit.kit.sample_argument import SampleArgument
 from labkit.kit.seeding import precompute_user_keys
-from labkit.kit.waiting_commits import explain_failed_writes, warn_about_waiting_commits
+from labkit.kit.waiting_commits import explain_failed_writes, wait_for_waiting_commit, warn_about_waiting_commits
 from labkit.loadgen.dataset import DatasetSpec
 from labkit.loadgen.generator import generator_pool, write_load
 from labkit.loadgen.generator.background_job import BackgroundJob
@@ -61,6 +65,11 @@ from labkit.results.schema.events import InsertWorkloadTarget, UserOperation
 from labkit.results.store import Run
 
 _LOG_LINES = 1000
+_UNREPLICATED_S = 1.5
+_BACKEND_REMEDIES = (
+    make_text_remedy("if each write is slow, as with a costly password hash, use only one writer"),
+    make_text_remedy("if a write reads from a replica, restart the backend with its reads on the primary"),
+)
 _BACKGROUND_DEFAULTS = {"duration_s": write_load.MAX_DURATION_S, "warmup_s": 0.0}
 
 
@@ -96,7 +105,8 @@ def load_test(
         vus: virtual users, each of which waits for its response before it sends the next request; 10 by default.
         rate: requests per second, sent whether or not earlier ones were served; in place of `vus`.
         duration_s: the measured seconds, which follow a warm-up of `warmup_s`. By default, the warm-up takes 0.5 s, or
-            until every virtual user has had a response, but at most `duration_s`.
+            until every virtual user has had a response, but at most `duration_s`. A load of HTTP reads on one backend
+            warms up for at least a quarter of `duration_s`, up to 5 s.
         connections: the total, divided among the nodes; by default as many as the users can keep busy, at most 32.
             HTTP requests get up to one per user, or one per request per second of `rate` (32 to 1,000).
         sample: your own queries by name, for `run.samples(name)` and `run.plot(name)`. Each runs on the current primary
@@ -123,7 +133,7 @@ def load_test(
     load_s = targets * p.estimate_load_per_arm_s(in_turns=p.interleaves_arms and targets > 1)
     target_names = on if isinstance(on, str) and not request.api_arms else p.on
     bar = Progress(f"{p.workload_names[0]} on {target_names}", load_s, "s")
-    prolongs_warmup = "warmup_s" not in p.model_fields_set  # A given `warmup_s` is fixed, even if it is the default.
+    prolongs_warmup = options.get("warmup_s") is None  # A given `warmup_s` is fixed, even if it is the default.
     with _open_run_and_load(request, bar, live=request.live, prolongs_warmup=prolongs_warmup) as load, bar:
         _measure_load(load, p, None if request.api_arms else cluster)  # A backend's pool outlasts its arm's load.
     return load.run  # Leaving the with-block has stored the last samples, and marked the run complete.
@@ -140,6 +150,9 @@ def _open_run_and_load(
         with slow_logins.wait_for_slow_logins(cluster, skipped=request.unresponsive_nodes):
             _refuse_hanging_inserts(request)
             stack.enter_context(interrupts.raise_on_sigterm())
+            if request.api_arms:
+                stack.enter_context(renew_logins(http_arguments.list_requests(request.http_workload)))
+                request = dataclasses.replace(request, api_arms=http_arguments.build_api_arms(request.http_workload))
             generator_stack = stack.enter_context(contextlib.ExitStack())  # so that the generators outlast the run
             run = stack.enter_context(_open_run(request))
             plan = _prepare_workload(request, run)
@@ -342,8 +355,30 @@ class BackgroundLoad(BackgroundRun):
                 return False
 
             awaited = f"the acknowledgement of {format_quantity(int(count), 'new write')}"
-            with explain_failed_writes(self._request.cluster):
-                wait_until(has_enough, deadline_s, awaited)
+            try:
+                with explain_failed_writes(self._request.cluster):
+                    wait_until(has_enough, deadline_s, awaited)
+            except WaitTimeout as error:
+                if self._request.api_arms:
+                    error.remedies += _BACKEND_REMEDIES
+                raise
+
+    def wait_for_commit_at_risk(self) -> None:
+        """Wait until a primary without replicas has a commit of this load that a kill would put at risk.
+
+        With asynchronous replication, that is an acknowledged write, after which the load gets another 1.5 s. With
+        synchronous replication, it is a commit that has waited in `SyncRep` for a second. Kill the primary at once
+        then: if a client's timeout cancels that wait, PostgreSQL reports the commit as successful.
+
+        If no commit waits, it returns after 15 s or 4 MiB of WAL. Raises as `wait_for_acknowledged` does.
+        """
+        primary = self._request.cluster.primary()
+        if is_asynchronous(primary):
+            self.wait_for_acknowledged()
+            time.sleep(_UNREPLICATED_S)
+        else:
+            self._check_is_running()
+            wait_for_waiting_commit(primary)
 
     def _check_is_running(self) -> None:
         if self._job.future.done():

@@ -31,7 +31,9 @@ def check(number, injected, added_lines=""):
 def test_every_parameter_of_a_lab_is_known_and_keeps_its_default(number, capsys):
     in_cell, declared = read_literal_assignments(read_parameter_cell(number)), LAB_PARAMETERS[number]
     assert in_cell.keys() == {*declared.model_fields, *declared.unchecked} - {"fail_if"}
-    assert all(field.default in (None, in_cell.get(name, "never")) for name, field in declared.model_fields.items())
+    defaults = {name: field.default for name, field in declared.model_fields.items()}
+    defaults |= dict.fromkeys(declared.accepts_auto, "auto")
+    assert all(default in (None, in_cell.get(name, "never")) for name, default in defaults.items())
     assert check(number, in_cell | {"fail_if": "invalid"}).items() >= in_cell.items()
     assert capsys.readouterr().err == ""
 

@@ -22,7 +22,7 @@ import labkit
 from labkit._internal.number_formatting import format_number
 from labkit.clusters.system import local_ports
 from labkit.course import outline
-from labkit.course.labs.own_stack.discovery.backend_api import API_PARAMETERS
+from labkit.kit.backend.discovery.backend_api import API_PARAMETERS
 from labkit.course.labs.own_stack.example_stack import example_stack_folder
 
 *_, OWN_STACK, BY_HAND = outline.list_lab_notebooks()

@@ -1,23 +1,19 @@
-"""`labkit.start_lab`: one execution of a lab, with its parameter checks, its reservation and its clean-up."""
+"""The calls of labs 1, 2, 3 and 5 that are not the kit's: their checks, their findings and their clean-up."""
 
 from __future__ import annotations
 
 import math
-import os
-import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pandas as pd
 
 from labkit._internal import progress
-from labkit._internal.error_scrolling import scroll_to_error
-from labkit._internal.lab_scrolling import follow_running_lab
 from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.charts.notebook_output import display_outputs
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.course.labs import (
     kill_finding,
     lab_report,
@@ -27,99 +23,22 @@ from labkit.course.labs import (
     quota_load,
     read_finding,
 )
+from labkit.course.labs.base_job import BaseJob
 from labkit.course.labs.control_experiment import ControlExperiment
-from labkit.course.labs.lab_parameters import LAB_PARAMETERS, OwnStackLab
 from labkit.course.labs.lab_reservation import (
-    FINISHED_WITHOUT_SERVERS,
-    RESERVATIONS,
-    LabReservation,
-    choose_reserved_name,
-    explain_deleted_cluster,
-    has_default_name,
     keep_until_kernel_ends,
 )
 from labkit.course.labs.loss_finding import build_loss_finding, describe_failover
 from labkit.course.labs.manual_failover import query_replicas, wait_for_mode
-from labkit.course.labs.own_stack.example_stack import DEFAULT_URL
 from labkit.course.labs.read_moves import name_runs
 from labkit.course.provenance import kernel_page, opened_runs
-from labkit.errors import BadInput
-from labkit.experiments import catalogue
 from labkit.kit import up_down
-from labkit.kit.measuring import notebook_runs
-from labkit.kit.parameters.base import FailIf
 from labkit.kit.row_audit import RowAudit
 from labkit.results.store import Run
 
-_FILE_BACKENDS = ("agg", "cairo", "pdf", "pgf", "ps", "svg", "template")
 
-
-def start_lab(number: int, *, revision: int | None = None) -> LabJob:
-    """Check the parameters of a lab, and reserve its cluster until `job.finish()`. The lab's own cell calls this.
-
-        job = labkit.start_lab(3, revision=1)
-
-    The parameters are the caller's global variables. While the cluster is reserved, a second execution of the lab
-    fails, or waits for $LABKIT_WAIT_S seconds. If a batch job ends without `job.finish()`, the servers that it started
-    are deleted. If an interactive kernel does, they stop.
-
-    `revision` is the version of this copy of the lab, so leave it as it is.
-
-    Raises BadInput with all problems of the parameters, or if the copy is too old or too new for this labkit. A copy
-    without a revision is too old. Raises ClusterError if the cluster is in use, or if `cluster_name` names a cluster
-    that no lab has created.
-    """
-    if number not in LAB_PARAMETERS:
-        raise BadInput(f"number: there is no lab {number!r}; the labs are 1 to {len(LAB_PARAMETERS)}")
-    namespace = sys._getframe(1).f_globals
-    FINISHED_WITHOUT_SERVERS.clear()
-    if progress.is_interactive_notebook():
-        follow_running_lab()
-        for callback in (explain_deleted_cluster, scroll_to_error):
-            sys.modules["IPython"].get_ipython().events.register("post_run_cell", callback)
-    _show_figures_inline()
-    LAB_PARAMETERS[number].check_revision(revision)
-    p = LAB_PARAMETERS[number].check_variables(namespace)
-    key = choose_reserved_name(p)
-    if key not in RESERVATIONS and PROVIDER_DECLARATIONS[key[0]].owns_servers:
-        RESERVATIONS[key] = LabReservation(number, p, *key)
-    if key in RESERVATIONS:
-        RESERVATIONS[key].stop_servers_if_kernel_ends()
-    if isinstance(p, OwnStackLab) and not p.project and p.url in (None, DEFAULT_URL):
-        if has_default_name(p):
-            namespace["url"] = DEFAULT_URL
-        else:
-            RESERVATIONS[key].move_example_to_free_port(namespace)
-    kernel_page.record_cells(number, namespace)
-    return LabJob(key, p.choose_fail_if(), p.label_variables(namespace), lambda: p.copy_variables(namespace))
-
-
-def _show_figures_inline() -> None:
-    """Make `plt.show()` reach the notebook although the job has chosen a backend for files, as with MPLBACKEND=Agg."""
-    shell = progress.get_kernel_shell()
-    if shell is not None and os.environ.get("MPLBACKEND", "").lower() in _FILE_BACKENDS:
-        shell.run_line_magic("matplotlib", "inline")
-
-
-class LabJob:
-    """One execution of a lab; from `labkit.start_lab`."""
-
-    def __init__(
-        self,
-        key: tuple[ProviderName, str],
-        fail_if: FailIf,
-        labelled_parameters: Mapping[str, object] | None = None,
-        read_parameters: Callable[[], dict[str, Any]] = dict,
-    ) -> None:
-        self._key, self._fail_if, self._earlier_runs = key, fail_if, len(notebook_runs.list_finished_runs())
-        self._read_parameters = read_parameters
-        self._labelled_parameters = labelled_parameters or {}
-        self._setup_by_cluster: dict[tuple[str, str], Mapping[str, str]] = {}
-
-    @property
-    def parameters(self) -> dict[str, Any]:
-        """The current values of the lab's parameters, and the `fail_if` with which it started."""
-        return self._read_parameters() | {"fail_if": self._fail_if}
+class LabJob(BaseJob):
+    """One execution of a lab that starts its own servers; from `labkit.start_lab`."""
 
     def fit_settings(self, node_memory: str) -> dict[str, str] | None:
         """Return the `settings` for `labkit.up` that fit shared_buffers to lab 1's `node_memory`; None if it is ""."""
@@ -149,17 +68,6 @@ class LabJob:
         Raises BadInput for an entry that is neither a built-in read nor a pgbench script.
         """
         print(query_listing.describe_queries(cluster, queries, hit_ratio))
-
-    def show_conditions(self, cluster: Cluster, facts: Mapping[str, object] | None = None) -> None:
-        """Display what ran: the date, the versions, the machine, the servers, `facts` and the main parameters."""
-        key = (cluster.provider, cluster.name)
-        if key not in self._setup_by_cluster:  # a rerun after a failover must still show the servers at the start
-            self._setup_by_cluster[key] = lab_report.describe_setup(cluster)
-        parameters = {**(facts or {}), **self._labelled_parameters}
-        if parameters.pop(memory_limit.LABEL, None):  # The table has the limit that Docker reports.
-            memory_limit.warn_if_ignored(cluster)
-        kernel_page.mark_conditions_shown()
-        display_outputs([lab_report.build_conditions(cluster, parameters, self._setup_by_cluster[key])])
 
     def show_finding(self, sentences: Sequence[str], runs: Mapping[str, Run]) -> None:
         """Display the lab's finding. It first names any cells that are out of date, and any invalid `runs`."""
@@ -240,30 +148,14 @@ class LabJob:
         else:
             up_down.down(name, provider=provider, purge=True)
 
-    def finish(self) -> None:
-        """Release the lab's cluster. Raises RunError if a run since `start_lab` meets the parameter `fail_if`.
-
-        In a papermill job, `fail_if` defaults to "invalid", or with lab 4's `allow_overload` to "never".
-        """
-        if reserved := RESERVATIONS.pop(self._key, None):
-            reserved.release()
-        kernel_page.warn_if_outdated(repeat=False)  # labs 3 and 5 have no finding
-        if self._fail_if != "never":
-            for run in self._open_own_runs():
-                if self._can_fail_job(run):
-                    catalogue.verdicts(run, self._fail_if)
-
     def _can_fail_job(self, run: Run) -> bool:
         """Return False for a control or a load with a CPU quota, except that "disturbed" covers all loads of lab 1."""
-        if run.label in notebook_runs.LABELS_WITHOUT_VERDICT:
+        if not super()._can_fail_job(run):
             return False
         return self._fail_if == "disturbed" or not self._had_quota_of_lab_1(run)
 
     def _had_quota_of_lab_1(self, run: Run) -> bool:
         """Return whether the run's nodes were limited to `quota_cpus`. That load has no label to identify it."""
-        quota_cpus = self._read_parameters().get("quota_cpus") or 0
+        quota_cpus = self.parameters.get("quota_cpus") or 0
         limits = [turns.node_cpus for turns in run.record.interleaved if turns.node_cpus]
         return any(math.isclose(limit, quota_cpus, rel_tol=0.01) for limit in limits)  # Docker rounds a limit
-
-    def _open_own_runs(self) -> Iterator[Run]:
-        return notebook_runs.open_runs(notebook_runs.list_finished_runs()[self._earlier_runs :])

@@ -22,13 +22,11 @@ from labkit.clusters.providers.provider_metadata import OfferedProviderName
 from labkit.clusters.system import machine
 from labkit.course.labs import memory_limit
 from labkit.course.labs.measured_metrics import can_limit_cpu
-from labkit.course.labs.own_stack.capacity import MAX_AUTO_USERS
-from labkit.course.labs.own_stack.discovery import backend_api
-from labkit.course.labs.own_stack.example_stack import DEFAULT_URL
-from labkit.course.labs.own_stack.lab_project import find_before_url_conflicts, find_mode_and_consent_problems
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.kit.arguments import LoadTestOptions
+from labkit.kit.backend.capacity import MAX_AUTO_USERS
+from labkit.kit.backend.discovery.backend_api import API_PARAMETERS, DEFAULT_URL, find_parameter_problems
 from labkit.kit.http_api import http
 from labkit.kit.parameters import notebook_parameters
 from labkit.kit.parameters.base import AUTO, FailIf, Parameters, param, param_with_new_default
@@ -85,6 +83,7 @@ class LabParameters(Parameters):
         """Validate a lab's variables, and replace those that are None or of the wrong type. Raises BadInput."""
         known = cls._list_names()
         problems = notebook_parameters.check_parameter_names(namespace, [*known, *cls.unchecked])
+        problems += cls.find_unchecked_problems(namespace)
         values = cls._select_used_values({name: namespace[name] for name in known if name in namespace})
         try:
             parameters = cls.build(values)
@@ -94,6 +93,11 @@ class LabParameters(Parameters):
             raise BadInput(problems)
         parameters._replace_variables(namespace, values)
         return parameters
+
+    @classmethod
+    def find_unchecked_problems(cls, _namespace: Mapping[str, Any], /) -> list[str]:
+        """Return the problems that the values of `unchecked` have even without a server, such as a wrong type."""
+        return []
 
     def _replace_variables(self, namespace: MutableMapping[str, Any], values: Mapping[str, Any]) -> None:
         """Replace each of the given `values` that is None or of the wrong type by its parsed value."""
@@ -154,7 +158,7 @@ class ReadReplicasLab(LabParameters):
     setup_parameters = ("provider", "users", "node_memory")
     load_options: ClassVar = {
         "runs": ("users", "vus", "connections", "policy", "duration_s", "hit_ratio"),
-        "limited": ("users", "vus", "policy"),
+        "limited": ("users", "policy"),  # a slow query gets fewer virtual users
     }
 
     provider: OfferedProviderName = "embedded"
@@ -252,6 +256,7 @@ class OwnExperimentLab(_LabThatKills):
 
 
 _URL_ADVICE = f"expected an address without a query, such as {DEFAULT_URL}"
+_STACK_MODES = ("both", "ANY 1", "FIRST 1", "async", "keep")
 _SECOND_BACKEND_LABEL = "second backend, for a comparison in turns"
 
 
@@ -263,14 +268,40 @@ def _check_optional_url(url: str | None) -> str | None:
     return url
 
 
-class OwnStackLab(LabParameters):
+class ComposeLab(LabParameters):
+    """The parameters of a lab that runs on the student's Compose project, or else on the example."""
+
+    passed_on_if_none: ClassVar[tuple[str, ...]] = ("url",)
+    unchecked: ClassVar[tuple[str, ...]] = ("database", *(name for name in API_PARAMETERS if name != "url"))
+    setup_parameters: ClassVar[tuple[str, ...]] = ("project",)
+
+    project: Any = None
+    url: str | None = None
+
+    @classmethod
+    def find_unchecked_problems(cls, namespace: Mapping[str, Any], /) -> list[str]:
+        return find_parameter_problems({name: namespace.get(name) for name in API_PARAMETERS if name != "url"})
+
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
+        if self.cluster_name != self.cluster_name.lower():
+            problems.append(f"cluster_name: {self.cluster_name!r} must be in lower case, as a Compose project's name")
+        try:
+            http(url := DEFAULT_URL if self.url is None else self.url)
+            if not self.project and not urlsplit(url).port:
+                problems.append(f"url: the example needs a port, as in {DEFAULT_URL}")
+        except BadInput:
+            problems.append(f"url: {_URL_ADVICE}")
+        is_list = isinstance(self.project, list | tuple) and all(isinstance(name, str) for name in self.project)
+        if self.project and not (is_list or isinstance(self.project, str | os.PathLike)):
+            problems.append("project: expected a name, a folder or a list of containers; pass digits with papermill -r")
+        return problems
+
+
+class OwnStackLab(ComposeLab):
     accepts_auto = ("vus",)
     passed_on_if_none = ("writers", "url")
-    unchecked = (
-        *("database", "table", "key_column", "users_sql", "login_path", "token_field", "get_path", "search_path"),
-        *("register_path", "key_field", "sent_key_field", "move_reads", "move_reads_back"),
-        *("login_url", "token_header", "basic_auth", "openapi_path"),
-    )
+    unchecked = (*ComposeLab.unchecked, "move_reads", "move_reads_back")
     report_labels: ClassVar = {
         "vus": "virtual users of each main read load",
         "duration_s": "measured seconds per main read load",
@@ -278,19 +309,11 @@ class OwnStackLab(LabParameters):
         "writers": "writers (virtual users)",
         "write_s": "seconds that the lab waits after the first acknowledged write",
     }
-    supported_revisions = (2,)
-    setup_parameters = ("project",)
+    supported_revisions = (3,)
     can_resume = True
 
-    project: Any = None
     cluster_name: str = "lab-4-example"
-    url: str | None = None
     before_url: Annotated[str | None, AfterValidator(_check_optional_url)] = None
-    login_json: Any = None
-    search_query: Any = None
-    search_method: Any = None
-    search_json: Any = None
-    register_json: Any = None
     vus: int = _load_option("vus", 1000, low=1)
     duration_s: float = _load_option("duration_s", 20)
     repeats: int = param(1, "pairs of loads before and after the move", low=1)
@@ -320,32 +343,15 @@ class OwnStackLab(LabParameters):
         return labelled
 
     def find_conflicts(self) -> list[str]:
-        problems = super().find_conflicts() + find_mode_and_consent_problems(self.mode, self.allow_undo)
-        problems += find_before_url_conflicts(self.before_url, self.project, self.repeats)
-        if self.cluster_name != self.cluster_name.lower():
-            problems.append(f"cluster_name: {self.cluster_name!r} must be in lower case, as a Compose project's name")
-        try:
-            http(url := DEFAULT_URL if self.url is None else self.url)
-            if not self.project and not urlsplit(url).port:
-                problems.append(f"url: the example needs a port, as in {DEFAULT_URL}")
-        except BadInput:
-            problems.append(f"url: {_URL_ADVICE}")
-        is_list = isinstance(self.project, list | tuple) and all(isinstance(name, str) for name in self.project)
-        if self.project and not (is_list or isinstance(self.project, str | os.PathLike)):
-            problems.append("project: expected a name, a folder or a list of containers; pass digits with papermill -r")
-        return problems + self._find_request_problems()
-
-    def _find_request_problems(self) -> list[str]:
-        problems = []
-        if self.search_method is not None and str(self.search_method).upper() not in ("GET", "POST"):
-            problems.append('search_method: expected "GET" or "POST", or None to let the lab find it')
-        not_dicts = {
-            "search_json": self.search_json and not isinstance(self.search_json, Mapping),
-            "login_json": self.login_json is not None and not isinstance(self.login_json, Mapping),
-            "search_query": self.search_query and not isinstance(self.search_query, Mapping | list | tuple),
-            "register_json": isinstance(self.register_json, str) and self.register_json.lstrip().startswith("{"),
-        }
-        problems += [f"{name}: {backend_api.DICT_ADVICE}" for name, is_wrong in not_dicts.items() if is_wrong]
+        problems = super().find_conflicts()
+        if self.mode not in _STACK_MODES:
+            problems.append(f"mode: {self.mode!r} is not one of {', '.join(map(repr, _STACK_MODES))}")
+        if self.allow_undo not in (True, False):
+            problems.append(f"allow_undo: expected True or False, not {self.allow_undo!r}")
+        if self.before_url and not self.project:
+            problems.append("before_url: the lab recreates the example; start the stack yourself, and set `project`")
+        if self.before_url and self.repeats > 1:
+            problems.append("before_url: the turns already give a confidence interval; set repeats = 1")
         return problems
 
 
@@ -371,6 +377,10 @@ class ByHandLab(LabParameters):
 LAB_PARAMETERS: Mapping[int, type[LabParameters]] = dict(
     enumerate((ReadReplicasLab, FailoverLab, OwnExperimentLab, OwnStackLab, ByHandLab), start=1)
 )
+
+
+def has_default_name(p: LabParameters) -> bool:
+    return bool(p.cluster_name == type(p).model_fields["cluster_name"].default)
 
 
 def _count_cores(provider: str) -> int:

@@ -7,7 +7,6 @@ import contextlib
 import os
 import secrets
 import zlib
-from collections.abc import MutableMapping
 from typing import Any
 
 import psutil
@@ -22,7 +21,7 @@ from labkit.clusters.providers.provider_metadata import (
     find_cluster_name_problems,
 )
 from labkit.clusters.system import local_ports
-from labkit.course.labs.lab_parameters import LabParameters, OwnStackLab
+from labkit.course.labs.lab_parameters import ComposeLab, LabParameters, has_default_name
 from labkit.course.labs.own_stack import example_stack
 from labkit.errors import BadInput, ClusterError, LabkitError, LoadError
 from labkit.kit import up_down
@@ -47,7 +46,7 @@ class LabReservation:
     """
 
     def __init__(self, number: int, p: LabParameters, provider: ProviderName, name: str) -> None:
-        self._provider, self._name, self._is_stack, self._guard = provider, name, isinstance(p, OwnStackLab), None
+        self._provider, self._name, self._is_stack, self._guard = provider, name, isinstance(p, ComposeLab), None
         self._owns_servers, self._url = not getattr(p, "project", None), ""
         self._guard_module = example_stack.__name__ if self._is_stack else reservation.__name__
         alternative = "set LABKIT_WAIT_S" + (", or choose another `cluster_name`" if self._owns_servers else "")
@@ -97,15 +96,14 @@ class LabReservation:
             return example_stack.has_containers_or_volumes(self._name)
         return self._name in providers.get_provider(self._provider).list_cluster_names()
 
-    def move_example_to_free_port(self, namespace: MutableMapping[str, Any]) -> None:
-        """Set `url` to a free port, so that the example can run beside one that has the default name and port."""
+    def claim_example_url(self) -> str:
+        """Return an address with a free port, so that the example can run beside one that has the default port."""
         if not self._url:
             with local_ports.hold_chosen_ports():
                 (port,) = local_ports.find_free_ports(1, 0, ["backend"])
             local_ports.claim_port(port, self._locks)
             self._url = f"http://127.0.0.1:{port}"
-        namespace["url"] = self._url
-        progress.print_notice(f"The example {self._name} uses url = {self._url!r}.")
+        return self._url
 
     def release(self) -> None:
         atexit.unregister(self._locks.close)
@@ -206,13 +204,9 @@ def explain_deleted_cluster(result: Any) -> None:
                 )
 
 
-def has_default_name(p: LabParameters) -> bool:
-    return bool(p.cluster_name == type(p).model_fields["cluster_name"].default)
-
-
 def choose_reserved_name(p: LabParameters) -> tuple[ProviderName, str]:
     """Return the provider and the name whose locks the lab takes. Those of a Compose project are Docker's."""
-    if not isinstance(p, OwnStackLab):
+    if not isinstance(p, ComposeLab):
         return getattr(p, "provider", "embedded"), p.cluster_name
     if not p.project:
         return "docker", p.cluster_name

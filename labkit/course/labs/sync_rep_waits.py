@@ -1,46 +1,11 @@
-"""Commits that wait for a synchronous replica before a kill: the wait for one, and the evidence in a stored run.
-
-The evidence comes from the samples of pg_stat_activity that every load stores, so saved notebooks have it too.
-"""
+"""The evidence in a stored run that commits waited for a synchronous replica before a kill: its wait events."""
 
 from __future__ import annotations
 
-import contextlib
-import time
-
 import pandas as pd
 
-from labkit.clusters.node import Node
-from labkit.errors import ClusterError
 from labkit.results.schema.events import UserOperation
 from labkit.results.store import Run
-
-_DEADLINE_S, _POLL_INTERVAL_S = 15.0, 0.05
-_HOLD_S = 1.0  # Long enough for the load's sampler to see the commit, and shorter than clients' usual timeouts.
-# A backend may skip the wait, and a failover refuses a replica that lacks more than `Policy.max_lag_bytes` (16 MiB).
-_MAX_WAL_BYTES = 4 * 2**20
-_SHOULD_KEEP_WAITING = """
-SELECT current_setting('track_activities')::bool AND pg_has_role('pg_read_all_stats', 'USAGE')
-   AND pg_current_wal_lsn() - %s::pg_lsn < %s
-   AND NOT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND backend_type = 'client backend')"""
-
-
-def wait_for_waiting_commit(primary: Node) -> None:
-    """Return once a commit has waited in SyncRep for a second, or after 15 s or 4 MiB of WAL without one.
-
-    If pg_stat_activity cannot show such a commit, assume that one waits: a client's timeout could otherwise cancel
-    an unseen wait, and PostgreSQL would acknowledge a commit that no replica has.
-    """
-    started = none_waited_at = time.monotonic()
-    with contextlib.suppress(ClusterError), primary.own_session() as connection:
-        ((start_lsn,),) = connection.execute("SELECT pg_current_wal_lsn()::text")
-        # `wait_until` backs off, and would notice a late commit only after more than a second.
-        while connection.execute(_SHOULD_KEEP_WAITING, [start_lsn, _MAX_WAL_BYTES]).fetchone() == (True,):
-            none_waited_at = time.monotonic()
-            if none_waited_at - started >= _DEADLINE_S:
-                return
-            time.sleep(_POLL_INTERVAL_S)
-    time.sleep(max(0.0, none_waited_at + _HOLD_S - time.monotonic()))
 
 
 def count_waiting_commits(run: Run) -> int:

@@ -58,8 +58,7 @@ class FailoverUndo:
     def run(self) -> Node:
         """Execute the undo, and return the primary. Raises Declined, ClusterError and WaitTimeout."""
         with progress_journal.hold_failover_lock(self._cluster):
-            self._check_scope()
-            self._check_nodes()
+            log.info("%s", self.check())
             self._backup.remove()
             try:
                 self._backup.check_is_possible([get_control(node) for node in self._pending])
@@ -73,7 +72,13 @@ class FailoverUndo:
             self._finish()
         return self._old
 
-    def _check_scope(self) -> None:
+    def check(self) -> str:
+        """Say what the undo would discard, without changing a node. Raises Declined if the undo cannot work."""
+        scope = self._check_scope()
+        self._check_nodes()
+        return scope.describe()
+
+    def _check_scope(self) -> UndoScope:
         """Raise Declined unless the undo discards only the writes since one promotion."""
         scope = UndoScope(self._cluster.nodes, self._record)
         if scope.contradictions:
@@ -83,7 +88,7 @@ class FailoverUndo:
                 self._backup.remove()
             raise describe_refusal(scope.contradictions)
         self._kept = scope.kept
-        log.info("%s", scope.describe())
+        return scope
 
     def _check_nodes(self) -> None:
         """Raise Declined with every reason why the undo cannot work, or could harm the old primary's data."""

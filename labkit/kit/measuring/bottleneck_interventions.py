@@ -12,11 +12,11 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
+from labkit.clusters.cpu_limits import get_cpu_limit
 from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.clusters.system import machine
 from labkit.errors import ClusterError, LoadError
 from labkit.kit.measuring.capacity_checks import query_connection_limit
-from labkit.kit.measuring.cpu_quota import get_cpu_limit
 from labkit.kit.measuring.measured_rounds import run_block
 from labkit.kit.measuring.metrics_sampling import record_host_cpu
 from labkit.kit.measuring.prepared_load import PreparedLoad

@@ -7,14 +7,13 @@ import dataclasses
 import math
 from collections.abc import Callable, Iterator, Mapping
 
-from labkit._internal import interrupts, names
+from labkit._internal import names
 from labkit.clusters import resource_limits
 from labkit.clusters.capabilities import CpuLimitable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node
+from labkit.clusters.cpu_limits import get_cpu_limit, keep_cpu_limits
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS, ProviderName
 from labkit.clusters.system import machine, procfs
-from labkit.errors import ClusterError
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
 
@@ -22,28 +21,18 @@ _CONNECTIONS_PER_CPU = 16
 """Connections per CPU of quota: enough to make a server use its whole quota, and few enough to keep it efficient."""
 
 
-def get_cpu_limit(node: Node) -> float | None:
-    """Return the CPUs to which a node is limited; None if it may use all cores, or cannot be limited."""
-    return node.control.cpu_limit() if isinstance(node.control, CpuLimitable) else None
-
-
 @contextlib.contextmanager
 def adjustable_cpu_limits(cluster: Cluster) -> Iterator[Callable[[float | None], None]]:
     """Yield a function that sets the CPU limit of every node. The earlier limits are restored afterwards."""
-    original_limits = {node: get_cpu_limit(node) for node in cluster.nodes if isinstance(node.control, CpuLimitable)}
+    nodes = [node for node in cluster.nodes if isinstance(node.control, CpuLimitable)]
 
-    def apply_cpu_limits(limits: Mapping[Node, float | None]) -> None:
-        for node, cpus in limits.items():
+    def set_cpu_limit(cpus: float | None) -> None:
+        for node in nodes:
             if cpus != get_cpu_limit(node):
                 node.limit_cpu(cpus)
 
-    try:
-        yield lambda cpus: apply_cpu_limits(dict.fromkeys(original_limits, cpus))
-    finally:
-        with interrupts.defer_sigterm():
-            for node, cpus in original_limits.items():
-                with contextlib.suppress(ClusterError):  # if a node has died, still restore the others
-                    apply_cpu_limits({node: cpus})
+    with keep_cpu_limits(nodes):
+        yield set_cpu_limit
 
 
 def choose_connections_per_node(serving: Mapping[Arm, ServingNodes], cpus: float, generators: int) -> int | None:

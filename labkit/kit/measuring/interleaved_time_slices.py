@@ -18,12 +18,12 @@ from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.clusters.capabilities import SupportsOnDemandUsageMetrics
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.connection_reuse import reuse_connections
+from labkit.clusters.cpu_limits import get_cpu_limit
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.clusters.system.cpu_throttle import PERIOD_S
 from labkit.errors import LoadError
 from labkit.kit.measuring.capacity_checks import query_connection_limit
-from labkit.kit.measuring.cpu_quota import get_cpu_limit
 from labkit.kit.measuring.measured_rounds import measure_rounds, record_planned_blocks
 from labkit.kit.measuring.metrics_sampling import record_host_cpu
 from labkit.kit.measuring.prepared_load import PreparedLoad

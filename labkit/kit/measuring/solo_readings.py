@@ -113,6 +113,13 @@ def _list_clients(node: Node) -> dict[int, str]:
 
 def _read_memory_bytes(meter: SupportsUsageMetrics) -> int | None:
     """Return the current memory of a node or container; None if it has stopped or cannot be read."""
+    with OptionalReading():
+        return read_current_usage(meter).memory_bytes
+    return None
+
+
+def read_current_usage(meter: SupportsUsageMetrics) -> ResourceUsage:
+    """Return a reading of a node or container that was taken after this call. Raises ClusterError."""
     requested_ns = time.monotonic_ns()
 
     def read_if_current() -> ResourceUsage | None:
@@ -121,6 +128,4 @@ def _read_memory_bytes(meter: SupportsUsageMetrics) -> int | None:
         usage = meter.read_fresh_resource_usage()  # Before Docker 25, even this reading can be a second old.
         return usage if (usage.read_at_ns or requested_ns) >= requested_ns else None
 
-    with OptionalReading():
-        return wait_until(read_if_current, _READ_DEADLINE_S, "a new reading of `docker stats`").memory_bytes
-    return None
+    return wait_until(read_if_current, _READ_DEADLINE_S, "a new reading of `docker stats`")

@@ -20,7 +20,7 @@ from labkit.analysis.frames.operation_effects import list_operation_effects
 from labkit.clusters.providers.compose import saved_settings
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.waiting import wait_until
-from labkit.course.labs.own_stack.discovery import api_discovery
+from labkit.kit.backend.discovery import api_discovery
 from labkit.errors import BadInput, ClusterError, Declined
 from labkit.results.schema.events import UserOperation
 

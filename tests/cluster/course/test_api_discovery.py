@@ -15,12 +15,12 @@ import labkit
 from labkit.clusters import stall_diagnosis
 from labkit.clusters.waiting import wait_until
 from labkit.course.labs.own_stack import lab_project
-from labkit.course.labs.own_stack.discovery import backend_location, rejected_requests, trial_commits
-from labkit.course.labs.own_stack.discovery.api_discovery import find_api
-from labkit.course.labs.own_stack.discovery.backend_api import API_PARAMETERS, BackendApi
-from labkit.course.labs.own_stack.discovery.openapi import fetch_routes
-from labkit.course.labs.own_stack.discovery.rejected_requests import wait_for_backend
-from labkit.course.labs.own_stack.discovery.sample_values import make_value
+from labkit.kit.backend.discovery import backend_location, rejected_requests, trial_commits
+from labkit.kit.backend.discovery.api_discovery import find_api
+from labkit.kit.backend.discovery.backend_api import API_PARAMETERS, BackendApi
+from labkit.kit.backend.discovery.openapi import fetch_routes
+from labkit.kit.backend.discovery.rejected_requests import wait_for_backend
+from labkit.kit.backend.discovery.sample_values import make_value
 from tests.fixtures.imitated_apis import Backend, serve
 
 # fmt: off
@@ -338,6 +338,61 @@ def test_post_routes_are_listed_if_the_document_lacks_the_tried_path(servers, st
     assert "POST routes" not in str(raised.value)
 
 
+def test_error_with_status_200_is_quoted_until_token_header_is_set(servers, start, capsys):
+    given = start(Backend(auth="Auth-Token", traits="always-200"))
+    with pytest.raises(labkit.BadInput, match=r'(?s)status 200.*"message": "log in".*set token_header'):
+        find_api(servers, given)
+    assert "Warning" not in capsys.readouterr().out
+    api = find_api(servers, given | {"token_header": "Auth-Token"})
+    assert api.get_path == "/user/get/{id}"
+    shown = [line.split()[1] for line in capsys.readouterr().out.splitlines()]
+    assert shown == ["register", "get-user", "search-users"]
+
+
+def test_load_counts_errors_with_status_200_as_failed(servers, start):
+    backend, served = Backend(auth="bearer", traits="always-200"), []
+    respond = backend.respond
+
+    def respond_and_record(*request):
+        served.append(response := respond(*request))
+        return response
+
+    backend.respond = respond_and_record
+    get_user, _ = find_api(servers, start(backend)).define_reads()
+    for auth, is_error in (("bearer", False), ("Auth-Token", True)):
+        backend.auth = auth
+        served.clear()
+        (row,) = labkit.load_test(servers, get_user, vus=1, duration_s=0.5, warmup_s=0).table().itertuples()
+        assert {"code" in body for _, body in served} == {is_error}
+        assert row.errors == (row.requests if is_error else 0)
+
+
+@pytest.mark.parametrize("password", ["secret", "unknown"])
+def test_only_the_own_profile_is_read_if_others_get_an_error_with_status_200(servers, start, password, capsys):
+    given = start(Backend(auth="bearer", traits="own always-200"))
+    servers.primary().sql(f"""UPDATE "App"."Users" SET password = '{password}'""")
+    api = find_api(servers, given)
+    assert api.get_path == ("/user/get/1" if password == "secret" else "/user/get/{new.id}")
+    assert "id" in api.define_reads()[0].send().json()
+    assert "only one user's profile" in capsys.readouterr().out
+
+
+def test_shown_responses_have_no_secrets(servers, start, capsys):
+    backend = Backend(auth="bearer")
+    respond = backend.respond
+
+    def respond_with_secrets(method, target, headers, body):
+        status, value = respond(method, target, headers, body)
+        secrets = {"password_hash": "hunter2", "echo": headers.get("Authorization")}
+        return status, value | secrets if isinstance(value, dict) else value
+
+    backend.respond = respond_with_secrets
+    find_api(servers, start(backend))
+    shown = capsys.readouterr().out
+    assert shown.count("password_hash") == 2
+    assert not any(secret in shown for secret in ("hunter2", "t0ken"))
+
+
 def test_ignored_search_parameters_give_a_warning(servers, start, capsys):
     find_api(servers, start(Backend(search="a b", traits="lax-search")))
     assert "search_query" in capsys.readouterr().out
@@ -440,7 +495,7 @@ def test_search_with_a_body_is_found_or_stated(servers, start, method, document,
     search = api.define_reads()[1]
     assert search.read_only
     assert search.send().json()
-    assert not capsys.readouterr().out
+    assert "Warning" not in capsys.readouterr().out
     assert api.paths["search-users"] == "/user/search"  # A saved copy shows this as a GET.
     assert request in capsys.readouterr().out
 
@@ -483,7 +538,7 @@ def test_search_without_a_name_gives_a_warning_unless_its_fields_are_given(serve
     find_api(servers, given := start(backend))
     assert "search_query" in capsys.readouterr().out
     find_api(servers, given | {"search_query": {"limit": 5}})
-    assert not capsys.readouterr().out
+    assert "Warning" not in capsys.readouterr().out
 
 
 def test_checksum_covers_method_and_body_but_no_secret():

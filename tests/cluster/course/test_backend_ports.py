@@ -16,7 +16,7 @@ from fixtures.optional_programs import needs
 
 import labkit
 from labkit.clusters.waiting import wait_until
-from labkit.course.labs.own_stack.discovery import backend_location, backend_ports
+from labkit.kit.backend.discovery import backend_location, backend_ports
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 USERS = pd.DataFrame({"id": [1], "first": "An", "last": "Or"})

@@ -38,6 +38,21 @@ def limit_rate(per_s):
     return respond
 
 
+def limit_concurrency(requests, status):
+    """Return a route that takes 0.2 s, and responds with `status` while it is serving that many other `requests`."""
+    slots = threading.Semaphore(requests)
+
+    def respond():
+        has_slot = slots.acquire(blocking=False)
+        time.sleep(0.2)
+        if not has_slot:
+            return status
+        slots.release()
+        return 200
+
+    return respond
+
+
 @pytest.fixture(scope="module")
 def stack():
     with labkit.cluster(replicas=0) as cluster:
@@ -123,6 +138,43 @@ def test_auto_chooses_users_that_fit_the_slower_query_and_uses_them_on_both_side
     assert 4 <= users <= 8
     assert not any(run.answer.problems for run in reads.runs.values())
     assert not reads.list_warnings()
+
+
+def test_auto_chooses_users_with_which_no_request_fails(api):
+    api.routes["get-user"] = limit_concurrency(20, 404)
+    assert capacity.choose_users(api.define_reads()[:1], 300) == 16
+
+
+@pytest.mark.parametrize(("status", "can_go_on"), [(503, True), (404, False)])
+def test_users_that_cause_failures_stop_a_job_before_the_loads(
+    lab, api, parameters, load, monkeypatch, status, can_go_on
+):
+    monkeypatch.setattr(read_loads, "is_interactive_notebook", lambda: False)
+    api.routes["search-users"], parameters["vus"] = limit_concurrency(8, status), 16
+    with pytest.raises(labkit.ClusterError, match=rf"search-users failed with 16 users \(status {status}") as raised:
+        load("before")
+    assert not lab.open_runs()[0]
+    assert ("allow_overload" in str(raised.value)) == can_go_on
+    if can_go_on:
+        parameters["allow_overload"] = True
+    else:
+        parameters["vus"] = int(re.search(r"vus = (\d+)", str(raised.value))[1])
+    load("before")
+    assert any(run.table().errors.sum() for run in lab.open_runs()[0]["before"]) == can_go_on
+
+
+@pytest.mark.parametrize(("successes", "status"), [(0, 500), (100, 401)], ids=["broken", "token expires"])
+def test_failures_that_one_user_also_gets_are_no_overload(api, successes, status):
+    statuses = iter([200] * successes)
+    api.routes["get-user"] = lambda: time.sleep(0.05) or next(statuses, status)
+    assert failed_requests.predict_overload(api.define_reads()[:1], 64, 20) is None
+
+
+def test_a_load_with_some_404_responses_gets_a_number_of_users(stack, api):
+    statuses = itertools.cycle([200, 200, 200, 404])
+    api.routes["get-user"] = lambda: time.sleep(0.02) or next(statuses)
+    with pytest.raises(labkit.BadInput, match=r"(?s)status 404.*vus = [12],"):
+        failed_requests.check_requests(labkit.load_test(stack, api.define_reads()[0], vus=4, duration_s=1))
 
 
 def test_a_saved_copy_gets_the_chosen_users_in_its_variable(lab, stack, api, parameters):

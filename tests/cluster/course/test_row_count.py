@@ -58,6 +58,23 @@ def test_periodic_scan_of_another_client_leaves_no_figure(lab, servers, search):
     assert lab._load_facts["counted_rows"] == {"search-users": 0}
 
 
+def test_rows_of_a_walk_along_the_primary_key_are_counted(lab, servers, search):
+    primary, query = servers.primary(), "SELECT id FROM people WHERE name = 'nobody' ORDER BY id LIMIT 5"
+    primary.sql("CREATE TABLE people (id int PRIMARY KEY, name text)")
+    primary.sql("INSERT INTO people SELECT id, 'Ann' FROM users")
+
+    def execute(statement):
+        with primary.connect() as connection:
+            connection.execute("SET enable_sort = off")  # On a large table, the planner chooses the walk by itself.
+            return connection.execute(statement).fetchall()
+
+    (scan,) = execute(f"EXPLAIN (ANALYZE, FORMAT JSON) {query}")[0][0][0]["Plan"]["Plans"]
+    assert (scan["Node Type"], scan["Rows Removed by Filter"]) == ("Index Scan", ROWS)
+    search.send = lambda: execute(query)
+    lab.check_reads(servers, [search], "before", stop=True)
+    assert lab._load_facts["counted_rows"] == {"search-users": pytest.approx(ROWS, rel=0.01)}
+
+
 def test_reads_on_the_wrong_nodes_are_refused_before_the_count(lab, servers, search, monkeypatch):
     monkeypatch.setattr(read_check, "_count_scanned_rows", lambda *_: pytest.fail("the rows were counted"))
     with pytest.raises(Declined, match="wrong nodes"):

@@ -12,7 +12,7 @@ import labkit
 from labkit.clusters.system import containerization
 from labkit.clusters.waiting import wait_until
 from labkit.course import outline
-from labkit.course.labs.own_stack.discovery.user_table import find_user_table
+from labkit.kit.backend.discovery.user_table import find_user_table
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 

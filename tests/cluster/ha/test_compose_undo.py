@@ -22,7 +22,7 @@ from fixtures.stack_snapshot import snapshot_stack
 import labkit
 from labkit.clusters.providers.compose import base_backup, entrypoints, saved_settings
 from labkit.clusters.waiting import wait_until
-from labkit.course.labs.own_stack.failover_evidence import describe_failover
+from labkit.clusters.providers.compose.failover_evidence import describe_failover
 from labkit.errors import BadInput, ClusterError, Declined
 
 pytestmark = [needs("docker"), pytest.mark.long, pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(900)]

@@ -17,7 +17,7 @@ from labkit.analysis.frames.observed_facts import list_run_facts
 from labkit.clusters.node_log import read_raw_tail
 from labkit.clusters.system.local_ports import find_free_ports
 from labkit.clusters.waiting import wait_until
-from labkit.course.labs.own_stack.failed_requests import find_overload
+from labkit.kit.backend.failed_requests import find_overload
 from labkit.results.schema.answer import CONTAINER_EXIT_TAG
 from tests.fixtures.api_server import serve_api
 from tests.fixtures.compose_stacks import AWKWARD, READY_S, running

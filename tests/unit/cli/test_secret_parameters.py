@@ -14,7 +14,7 @@ from papermill.translators import PythonTranslator
 import labkit
 from labkit._internal.secret_masking import SECRET_PARAMETERS
 from labkit.course.hand_in.masking import MASK, SecretMasker
-from labkit.course.labs.own_stack.discovery.backend_api import BackendApi
+from labkit.kit.backend.discovery.backend_api import BackendApi
 from labkit.experiments.notebook_results import FIGURES_MIME
 
 # No field has a secret's name, so only the parameter's declaration can cause the masking.

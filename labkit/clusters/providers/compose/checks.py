@@ -261,7 +261,7 @@ def _is_set_up_as_replica(container: Container, hosts: set[str]) -> bool:
     return entrypoints.sets_up_replica(container) and bool(hosts & entrypoints.list_mentioned_hosts(container))
 
 
-def _is_replaced_primary(control: ServerControlWithFiles) -> bool:
+def is_replaced_primary(control: ServerControlWithFiles) -> bool:
     """Return whether the last failover has replaced this node, which has not followed the new primary since."""
     record = StackRecords.of(control).read_failover()
     return record is not None and record.old == control.name and not control.has_timeline(record.timeline + 1)
@@ -269,7 +269,7 @@ def _is_replaced_primary(control: ServerControlWithFiles) -> bool:
 
 def _describe_second_primary(node: Node) -> Problem:
     remedy = "stop all but one"
-    if _is_replaced_primary(get_control(node)):
+    if is_replaced_primary(get_control(node)):
         remedy = f"call `.node({node.name!r}).stop()`, because a failover has replaced it; then {GO_BACK}"
     return Problem(node.name, "it is one of several primaries", remedy, stops_failover=True)
 
@@ -279,7 +279,7 @@ def _describe_unresponsive(node: Node, *, has_primary: bool) -> Problem:
     if replaced := next(find_replaced_data(control), None):
         return replaced
     rebuild = replication.REBUILD_ADVICE.format(node=node.name)
-    if _is_replaced_primary(control):
+    if is_replaced_primary(control):
         return Problem(node.name, "a failover has replaced this primary", f"{GO_BACK}; or {rebuild}")
     if has_primary and not control.has_standby_signal():
         return Problem(node.name, "it would come back as a second primary", f"keep it down, or {rebuild}")
@@ -392,7 +392,7 @@ def _inspect_replica(node: Node, connection: sql.Connection, *, has_primary: boo
         yield Problem(node.name, "it is disconnected", f"call `{call}.reconnect()`")
     elif has_primary and sql.read_upstream_address(connection) is None:
         remedy = f"call `{call}.repoint(stack.primary())`, which repairs that or names the cause"
-        if _is_replaced_primary(control):
+        if is_replaced_primary(control):
             problem = "a failover has replaced this primary, and it serves outdated rows"
             yield Problem(node.name, problem, f"{GO_BACK}; to keep the new primary instead, {remedy}")
         else:

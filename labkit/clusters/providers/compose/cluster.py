@@ -17,7 +17,15 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.operations import Operation
-from labkit.clusters.providers.compose import checks, managers, primaries, replication, saved_settings, separate_servers
+from labkit.clusters.providers.compose import (
+    checks,
+    failover_evidence,
+    managers,
+    primaries,
+    replication,
+    saved_settings,
+    separate_servers,
+)
 from labkit.clusters.providers.compose.containers import ServiceContainer
 from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
 from labkit.clusters.providers.compose.node import ComposeNode
@@ -198,6 +206,35 @@ class ComposeCluster(Cluster):
         with self._operation("synchronous", mode=str(wanted)):
             return replication.apply_sync_setting(self.nodes, self.primary(), wanted, deadline_s, wait=wait)
 
+    @contextlib.contextmanager
+    def cpu_quota(self, cpus: float) -> Iterator[None]:
+        """Give every node the same CPU quota during a with-block, as `Cluster.cpu_quota` does.
+
+        If this process is killed, the end of the next such block restores the containers' own limits.
+        """
+        with saved_settings.limit_all_nodes(self, cpus):
+            yield
+
+    def keep_settings(self) -> contextlib.AbstractContextManager[None]:
+        """Restore synchronous_standby_names and synchronous_commit after a with-block, also after an error.
+
+            with stack.keep_settings():
+                stack.synchronous("ANY", 1)
+                ...
+
+        Replicas that the block has left disconnected are reconnected. After a failover, the promoted node keeps the
+        block's settings until `undo_failover`. If the primary is down or this process is killed, the end of the next
+        such block restores them.
+        """
+        return saved_settings.keep_replication_settings(self)
+
+    def describe_failover(self) -> str:
+        """Return Markdown with the statements of the last `failover()`, and the new primary's replicas and log.
+
+        Passwords are masked. Under an HA manager, there are no statements.
+        """
+        return failover_evidence.describe_failover(self.primary(), self._failover_statements)
+
     def failover(
         self,
         to: Node | str | None = None,
@@ -255,7 +292,7 @@ class ComposeCluster(Cluster):
         was written on the promoted node. The old primary's data is never replaced, nor is that of a node that an
         earlier failover left behind. If the undo is interrupted, a second call completes it, also from another process.
         A call after a complete undo changes nothing. `deadline_s` limits each wait for a server.
-        The undo also restores the synchronous replication settings that lab 4 has changed.
+        The undo also restores the synchronous replication settings that a block of `keep_settings` has changed.
 
         Without `discard_writes=True`, raises Declined, which names the future primary and the moment after which writes
         are discarded. Also raises Declined under an HA manager, if labkit has not failed this stack over, or if the

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
+from labkit.clusters import disconnection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose.records import StackRecords
@@ -15,8 +16,35 @@ from labkit.clusters.providers.compose.replication import get_control
 from labkit.errors import ClusterError
 
 _NAMES = ["synchronous_standby_names", "synchronous_commit"]
+_SETTINGS_PENDING = (
+    "The changed replication settings are still in place. After a failover, `stack.undo_failover(discard_writes=True)` "
+    "restores yours; without one, the next `stack.keep_settings()` does, as in lab 4."
+)
 _QUERY = """SELECT lower(name), setting FROM pg_file_settings
 WHERE lower(name) = ANY(%s) AND sourcefile LIKE '%%/postgresql.auto.conf' ORDER BY seqno"""
+
+
+@contextlib.contextmanager
+def keep_replication_settings(stack: Cluster) -> Iterator[None]:
+    """Restore the replication settings after the with-block. See `ComposeCluster.keep_settings`."""
+    connected = [node for node in stack.nodes if not disconnection.is_disconnected(node)]
+    save_replication_settings(stack)
+    try:
+        yield
+    finally:
+        with contextlib.ExitStack() as steps:  # in reverse order, each even if another fails
+            steps.callback(_restore_or_warn, stack)
+            for node in filter(disconnection.is_disconnected, connected):
+                steps.callback(node.reconnect)
+
+
+def _restore_or_warn(stack: Cluster) -> None:
+    if restore_replication_settings(stack):
+        return
+    _, pending = StackRecords.of(get_control(stack.nodes[0])).read_settings()
+    running = [name for name, role in stack.roles().items() if role and name in pending]
+    if not running or any(_read_auto_conf(stack.node(name)) != pending[name] for name in running):
+        print_notice(_SETTINGS_PENDING)
 
 
 def save_replication_settings(stack: Cluster) -> None:
@@ -73,7 +101,7 @@ def restore_cpu_limits(stack: Cluster) -> None:
         try:
             node.limit_cpu(pending[node.name])
         except ClusterError as error:
-            print_notice(f"Warning: {node.name} may still have the lab's CPU quota: {error.reason}.")
+            print_notice(f"Warning: {node.name} may still have labkit's CPU quota: {error.reason}.")
         else:
             del pending[node.name]
     records.write_cpu_limits(pending)

@@ -14,7 +14,6 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import reservation
 from labkit.errors import ClusterError, ProviderUnavailable
 
-DEFAULT_URL = "http://127.0.0.1:8080"
 _FOLDER = Path("examples", "own_stack")
 
 

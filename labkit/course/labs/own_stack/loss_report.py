@@ -44,11 +44,13 @@ def describe_audit(run: Run, mode: str) -> str:
 
 
 def tabulate_losses(kills: Mapping[str, Run], modes: Sequence[str]) -> pd.DataFrame:
-    """Return each kill's leading audit. One of `modes` without it has an empty row."""
-    audits = {mode: audit for mode, run in kills.items() if (audit := find_leading_audit(run))}
-    rows = {mode: audit | {"time": f"{audit['time']:%Y-%m-%d %H:%M} UTC"} for mode, audit in audits.items()}
-    columns = list(dict.fromkeys([*modes, *kills]))
-    return pd.DataFrame(rows, index=["acknowledged", "lost", "node", "time"], columns=columns).T
+    """Return each kill's leading audit as text. One of `modes` without it has no result."""
+    rows = {mode: ["no result"] * 4 for mode in (*modes, *kills)}
+    for mode, run in kills.items():
+        if audit := find_leading_audit(run):
+            time = f"{audit['time']:%Y-%m-%d %H:%M} UTC"
+            rows[mode] = [f"{audit['acknowledged']:,}", f"{audit['lost']:,}", audit["node"], time]
+    return pd.DataFrame(rows, index=["acknowledged", "lost", "audited node", "time"]).T.rename_axis("mode")
 
 
 def answer_losses(kills: Mapping[str, Run], modes: Sequence[str], since: str) -> str:

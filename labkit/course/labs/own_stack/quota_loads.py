@@ -2,169 +2,98 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+import time
+from collections.abc import Sequence
+from typing import Any
 
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import print_notice
-from labkit.analysis.frames import compared_loads
+from labkit.analysis.frames.load_usage import list_load_usages
 from labkit.analysis.report.side_by_side_table import format_usage
+from labkit.clusters.capabilities import SupportsUsageMetrics
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.compose import saved_settings
-from labkit.course.labs.own_stack import capacity, read_check
-from labkit.course.labs.own_stack.discovery import rejected_requests
-from labkit.course.labs.own_stack.discovery.backend_api import mask_text
-from labkit.course.labs.own_stack.read_comparison import list_replica_names
-from labkit.course.labs.own_stack.step_runs import (
-    READ_TARGETS,
-    Reads,
-    get_load_facts,
-    get_primary_name,
-    get_step,
-    group_by_query,
-    select_quota_runs,
-    store_load_facts,
-)
-from labkit.errors import Declined, LabkitError
+from labkit.clusters.node import Node
+from labkit.course.labs.own_stack.step_runs import READ_TARGETS, get_primary_name
+from labkit.errors import Declined
+from labkit.kit.backend import capacity, read_check, waiting
+from labkit.kit.backend.probe import Probe, run_probe
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.measuring.notebook_runs import record_after_cell
-from labkit.results.store import Run, read_run
+from labkit.kit.measuring.solo_readings import read_current_usage
+from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
+from labkit.results.store import Run
 
-_QUOTA_SHARE = 1 / 3  # Two replicas then need two thirds of the first load, which the backend has already served.
+_QUOTA_SHARE = 1 / 3  # Two replicas then need two thirds of the probe's load, which the backend has already served.
 _MIN_QUOTA_CPUS = 0.1
 _MAX_QUOTA_SHARE = 2 / 3  # A higher quota leaves the replicas too little to gain before another limit applies.
 _MAX_DURATION_S = 8
-_SKIP_REASON = "why_no_quota"  # a fact of the first load, so that it survives a kernel restart
+_PROBE_S, _MAX_PROBE_USERS = 3.0, 256  # Each user of a probe is a thread.
 
 
-@dataclass(frozen=True)
-class QuotaPlan:
-    """The query, the quota of each node, and the size of the load. Both steps have the same plan."""
+def plan_load(
+    stack: Cluster, reads: Sequence[ApiRequest], users: int, duration_s: float, step: str, earlier: Run | None
+) -> dict[str, Any]:
+    """Plan a step's load with a quota; `earlier` is the last one before the move. Raises Declined if useless."""
+    waiting.wait_for_backend(reads)
+    checks = read_check.measure_requests(stack, reads)
+    served_by = set(checks[read_check.SERVED_BY]) & set(read_check.NODE_GROUPS)
+    if wrong := served_by - {READ_TARGETS[step]}:
+        if step == "before" and earlier and len(earlier.record.nodes) == 1:  # like the first loads of a lone primary
+            record_after_cell(earlier)
+            return {}
+        raise Declined(f"the {wrong.pop()} served the reads")
+    if step == "after" and earlier:
+        return _plan_repetition(earlier, reads)
+    plan = _plan_from_probes(stack, reads, users, duration_s, checks[read_check.LATENCY_S].to_dict())
+    with stack.cpu_quota(plan["cpus"]):  # An engine that refuses the limit must not stop the lab.
+        return plan
 
-    query: str
-    cpus: float
-    vus: int
-    duration_s: float
+
+def get_quota(run: Run) -> float | None:
+    """Return the primary's CPU quota during a load."""
+    return list_load_usages(run)[0].quotas.get(get_primary_name(run))
 
 
-@dataclass(frozen=True)
-class ReadLoad:
-    """The arguments of one of lab 4's load tests: `request`, `vus`, `duration_s` and `label`."""
+def _plan_repetition(earlier: Run, reads: Sequence[ApiRequest]) -> dict[str, Any]:
+    query = earlier.parameter("workload", str)
+    if not (request := next((each for each in reads if each.name == query), None)):
+        raise Declined(f"{query} is no longer one of the reads")
+    if not (cpus := get_quota(earlier)):
+        raise Declined("the quota of the load before the move was not measured")
+    return {"cpus": cpus, "request": request} | {name: earlier.parameters[name] for name in ("vus", "duration_s")}
 
-    request: ApiRequest | dict[str, ApiRequest]
-    vus: int
-    duration_s: float
-    label: str
 
-
-def plan_quota(first_loads: Mapping[str, Run], replicas: int = 0) -> QuotaPlan:
-    """Plan the comparison from the loads before the move, by query. Raises Declined if a quota would show nothing."""
-    loads = {query: compared_loads.list_loads(run)[0] for query, run in first_loads.items()}
-    percents = {query: load.read_figure(get_primary_name(load.run), "cpu_percent") for query, load in loads.items()}
-    if not (measured := [query for query in percents if percents[query] >= 0]):  # NaN if it was not measured
-        raise Declined("the primary's CPU use was not measured")
-    load = loads[query := max(measured, key=percents.__getitem__)]
-    if not load.is_valid:
-        raise Declined(f"the first load of {query} is not valid, so its CPU use does not show what quota fits")
-    used_cpus = percents[query] / 100
+def _plan_from_probes(
+    stack: Cluster, reads: Sequence[ApiRequest], users: int, duration_s: float, idle_latency_s: dict[Any, float]
+) -> dict[str, Any]:
+    """Choose the read that costs the primary the most CPU, a quota that limits it, and the users that fit."""
+    measured = {each: _probe_cpus(stack.primary(), each, min(users, _MAX_PROBE_USERS)) for each in reads}
+    request = max(measured, key=lambda each: measured[each][0])
+    used_cpus, probe = measured[request]
+    if probe.failed_share > MAX_ERROR_SHARE:
+        raise Declined(f"over 1 % of {request.name} failed, so its CPU use does not show what quota fits")
     cpus = max(_MIN_QUOTA_CPUS, round(_QUOTA_SHARE * used_cpus, 2))
     if cpus > _MAX_QUOTA_SHARE * used_cpus:
-        used = f"the primary used only {format_usage(percents[query])} % of a core"
+        used = f"the primary used only {format_usage(100 * used_cpus)} % of a core"
         raise Declined(f"{used}, so the smallest quota, {cpus:g} CPU, would hardly limit it")
-    duration_s = min(load.run.parameter("duration_s", float), _MAX_DURATION_S)
-    served_per_s = load.request_figures["requests_per_s"]
-    idle_latency_s = get_load_facts(load.run).get(read_check.LATENCY_S, {}).get(query, 0.0)
+    duration_s = min(duration_s, _MAX_DURATION_S)
     # A backend that is slow even when idle needs more users, or they would limit the replicas before the quota does.
-    needed_users = round(served_per_s * idle_latency_s)
-    fitting_users = max(needed_users, capacity.suggest_users(served_per_s * cpus / used_cpus, duration_s))
-    users = min(load.run.parameter("vus", int), fitting_users)
-    if users < replicas:  # A user has one request in flight.
-        raise Declined(f"it would have only {format_quantity(users, 'user')}, too few to keep {replicas} replicas busy")
-    return QuotaPlan(query, cpus, users, duration_s)
+    needed_users = round(probe.requests_per_s * idle_latency_s[request.name])
+    vus = min(users, max(needed_users, capacity.suggest_users(probe.requests_per_s * cpus / used_cpus, duration_s)))
+    if vus < (replicas := len(stack.replicas())):  # A user has one request in flight.
+        raise Declined(f"it would have only {format_quantity(vus, 'user')}, too few to keep {replicas} replicas busy")
+    return {"cpus": cpus, "request": request, "vus": vus, "duration_s": duration_s}
 
 
-@contextlib.contextmanager
-def limit_nodes(
-    stack: Cluster,
-    step: str,
-    reads: Reads,
-    limited: Mapping[str, Run],
-    define: Callable[[], list[ApiRequest]],
-    label: str,
-) -> Iterator[ReadLoad | None]:
-    """Limit the nodes during the with-block, and yield its load. A failure is printed, and never stops the lab."""
-    first_loads = reads.get("before", ())
-    with contextlib.ExitStack() as limits:
-        load = None
-        with _report_failure(step, first_loads):
-            get_step(reads, "before")
-            if planned := _prepare_load(stack, step, first_loads, select_quota_runs(limited, first_loads), define):
-                plan, request = planned
-                limits.enter_context(saved_settings.limit_all_nodes(stack, plan.cpus))
-                load = ReadLoad(request, plan.vus, plan.duration_s, label)
-        with _report_failure(step, first_loads):
-            yield load
+def _probe_cpus(primary: Node, request: ApiRequest, users: int) -> tuple[float, Probe]:
+    """Return the cores that the primary uses during a probe, and that probe."""
+    first_cpu_s, start = _read_cpu_s(primary), time.monotonic()
+    probe = run_probe(request, users, _PROBE_S)
+    elapsed_s = time.monotonic() - start
+    return (_read_cpu_s(primary) - first_cpu_s) / elapsed_s, probe
 
 
-@contextlib.contextmanager
-def _report_failure(step: str, first_loads: Sequence[Run]) -> Iterator[None]:
-    try:
-        yield
-    except LabkitError as error:
-        text = f"There is no load with a CPU quota {step} the move: {mask_text(error.reason)}."
-        print_notice(text, in_hand_in=True)
-        if first_loads:
-            _store_skip_reason(first_loads, text)
-
-
-def _store_skip_reason(first_loads: Sequence[Run], text: str) -> None:
-    first = read_run(first_loads[0].path)  # The notebook's own Run may lack fields that were stored since.
-    store_load_facts(first, {**get_load_facts(first), _SKIP_REASON: text})
-
-
-def _prepare_load(
-    stack: Cluster,
-    step: str,
-    first_loads: Sequence[Run],
-    earlier: Mapping[str, Run],
-    define: Callable[[], list[ApiRequest]],
-) -> tuple[QuotaPlan, ApiRequest] | None:
-    """Return the plan and its request; None if this step needs no load. Raises Declined if it would show nothing."""
-    if step == "after" and not earlier:
-        print_notice("No load with a CPU quota has followed the first loads, so there is none after the move.")
-        return None
-    _store_skip_reason(first_loads, "")
-    plan = plan_quota(group_by_query(first_loads), len(stack.replicas()))
-    requests = {request.name: request for request in rejected_requests.wait_for_backend(define)}
-    if plan.query not in requests:
-        raise Declined(f"{plan.query} is no longer one of the reads")
-    served_by = read_check.find_serving_nodes(stack, [requests[plan.query]])["served_by"].iloc[0]
-    if served_by in READ_TARGETS.values() and served_by != READ_TARGETS[step]:
-        if step in earlier:  # as when the lab has kept the loads of a lone primary
-            record_after_cell(earlier[step])
-            return None
-        raise Declined(f"the {served_by} served {plan.query}")
-    return plan, requests[plan.query]
-
-
-def explain_missing_quota(first_loads: Sequence[Run], limited: Mapping[str, Run], *, is_wanted: bool) -> str:
-    """Say why no pair of loads with a quota has followed `first_loads`; "" if the user did not ask for one."""
-    if reason := get_load_facts(read_run(first_loads[0].path)).get(_SKIP_REASON):
-        return str(reason)
-    has_begun = bool(select_quota_runs(limited, first_loads))
-    if not (is_wanted or has_begun):
-        return ""
-    return f"The load with a CPU quota {'after' if has_begun else 'before'} the move was not run, or was interrupted."
-
-
-def suggest_quota(first_loads: Sequence[Run]) -> str:
-    """Suggest `allow_quota` if a quota would limit the primary; otherwise return ""."""
-    try:
-        plan = plan_quota(group_by_query(first_loads), len(list_replica_names(first_loads[0])))
-    except Declined:
-        return ""
-    return (
-        "To see what replicas with CPU of their own would gain, set `allow_quota = True`, and run the next cell "
-        f"before you move the reads. It limits each PostgreSQL container to {plan.cpus:g} CPU for one short load."
-    )
+def _read_cpu_s(node: Node) -> float:
+    cpu_s = read_current_usage(node.control).cpu_s if isinstance(node.control, SupportsUsageMetrics) else None
+    if cpu_s is None:
+        raise Declined("the primary's CPU use cannot be measured")
+    return cpu_s

@@ -7,61 +7,47 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
 
 import pandas as pd
 
-from labkit._internal.number_formatting import (
-    format_change_interval,
-    format_number,
-    format_quantity,
-    format_relative_change,
-    join_with_and,
-)
+from labkit._internal.number_formatting import format_number, format_quantity, format_relative_change, join_with_and
+from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.charts import Chart
 from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.compared_loads import ComparedLoad
 from labkit.analysis.frames.load_usage import list_load_usages
-from labkit.analysis.frames.query_samples import read_query_samples
-from labkit.analysis.report.side_by_side_table import format_usage, side_by_side
-from labkit.analysis.summaries.load_comparison import Change, IntervalKind, LoadComparison, estimate_change
+from labkit.analysis.report.side_by_side_table import format_usage
+from labkit.analysis.summaries.load_comparison import IntervalKind, LoadComparison, estimate_change
 from labkit.course.labs import read_finding
-from labkit.course.labs.own_stack.read_check import is_separate_server
-from labkit.course.labs.own_stack.step_runs import READ_TARGETS, Pair, get_load_facts, get_primary_name
+from labkit.course.labs.own_stack import step_runs
+from labkit.course.labs.own_stack.quota_loads import get_quota
+from labkit.course.labs.own_stack.step_runs import READ_TARGETS, Pair, Reads, get_load_facts, get_primary_name
+from labkit.errors import RunNotFound
+from labkit.kit.backend.read_check import NO_NODE, SERVED_BY
 from labkit.results.store import Run
 
-SERVED_BY = "served_by"
-"""The key of a load's facts that has the nodes which served each query."""
-SERVING_SHARE = 0.8  # below 1, because an idle session reports the last scans of an earlier load up to 10 s late
-_MIN_NODE_SHARE = 0.1  # of a load's table scans; a node with less has served only health checks or the like
-_MAX_IDLE_SHARE = 0.02  # of the replicas' table scans; above 0, because a health check may scan a table
 _FEW_REQUESTS = 100  # Below this, a single request changes the result by over 1 %.
 _CHECKSUMS = {"indexes": "the indexes", "requests": "the requests", "definitions": "the requests"}
 _MAX_ROW_CHANGE = 0.01  # the lab's own checks register some users
 _MORE_CONNECTIONS_RATIO, _MORE_CONNECTIONS_COUNT = 1.4, 3  # A pool that grows on demand varies by a few connections.
 
 
-def describe_changed_conditions(before: Run, after: Mapping[str, Any]) -> list[str]:
-    """Return a warning if the facts and parameters `after` the move differ from those of a load before it."""
-    first = {**before.parameters, **get_load_facts(before)}
-    changes = [
-        f"{name} from {first[name]:g} to {after[name]:g}"
-        for name in ("vus", "duration_s")
-        if first[name] != after[name]
-    ]
-    stored = first.keys() & after.keys()
-    if "rows" in stored and not math.isclose(first["rows"], after["rows"], rel_tol=_MAX_ROW_CHANGE):
-        changes.append(f"the table from {first['rows']:,} to {after['rows']:,} rows")
-    differing = {name for name in stored & _CHECKSUMS.keys() if first[name] != after[name]}
-    changes += dict.fromkeys(subject for name, subject in _CHECKSUMS.items() if name in differing)
-    return [f"Besides the move, these changed between the loads: {join_with_and(changes)}."] if changes else []
+def compare_reads(reads: Reads) -> ReadComparison:
+    """Return the comparison of the lab's read loads, in pairs or in turns. Raises RunNotFound if a step is missing."""
+    if step_runs.took_turns(reads):
+        return ReadComparison([dict.fromkeys(READ_TARGETS, step_runs.get_step(reads, "after"))], in_turns=True)
+    if not (comparison := ReadComparison(step_runs.list_pairs(reads))).queries:
+        remedy = make_text_remedy("run the cell of the first loads again, with the reads on the primary")
+        raise RunNotFound("no query was measured both before and after the move", remedy=remedy)
+    return comparison
 
 
 @dataclass(frozen=True)
 class ReadComparison:
-    """One or more pairs of loads, or with `before_url` the turns of two backends. Each figure pools all pairs."""
+    """One or more pairs of loads, which each figure pools. A run `in_turns` has both steps of its pair as its arms."""
 
     pairs: Sequence[Pair]
+    in_turns: bool = False
 
     @property
     def queries(self) -> list[str]:
@@ -72,6 +58,8 @@ class ReadComparison:
     @property
     def runs(self) -> dict[str, Run]:
         """All runs, by names such as "get-user, before", or with several pairs "get-user, before 2"."""
+        if self.in_turns:
+            return {f"{query}, {step_runs.IN_TURNS}": run for query, run in self.pairs[0]["after"].items()}
         return {
             f"{query}, {step} {number}" if len(self.pairs) > 1 else f"{query}, {step}": pair[step][query]
             for number, pair in enumerate(self.pairs, 1)
@@ -79,12 +67,15 @@ class ReadComparison:
         }
 
     @property
-    def runs_by_step(self) -> dict[str, list[Run]]:
-        """The runs "before" and "after" the move, in the order of their pairs, for `tables.side_by_side`.
+    def runs_by_query(self) -> dict[str, dict[str, list[Run]]]:
+        """Each query's runs for `tables.side_by_side`."""
+        return {query: self._title_runs([query]) for query in self.queries}
 
-        A run in turns has both steps as its arms, and is listed under its query.
-        """
-        return {step: [pair[step][query] for pair in self.pairs for query in self.queries] for step in READ_TARGETS}
+    def _title_runs(self, queries: Sequence[str]) -> dict[str, list[Run]]:
+        """Return the runs of some queries by step, in the order of their pairs; turns are listed by query."""
+        if self.in_turns:
+            return {query: [self.pairs[0]["after"][query]] for query in queries}
+        return {step: [pair[step][query] for pair in self.pairs for query in queries] for step in READ_TARGETS}
 
     @property
     def shown_pair(self) -> Pair:
@@ -93,54 +84,39 @@ class ReadComparison:
 
     @cached_property
     def _loads(self) -> dict[str, Sequence[ComparedLoad]]:
-        groups = LoadComparison(self.runs_by_step, paired=True).groups
+        groups = LoadComparison(self._title_runs(self.queries), paired=True).groups
         return {group.name: group.loads for group in groups if group.workload in self.queries}
 
     @cached_property
     def finding(self) -> read_finding.Finding:
         """The answer and the lines on the reads, as in lab 1. Lab 4 names the limits in a line of its own."""
-        return read_finding.describe_reads(self.runs_by_step, names_limits=False, doubt=self._doubt_move())
+        return read_finding.describe_reads(self._title_runs(self.queries), names_limits=False, doubt=self._doubt_move())
+
+    def _list_wrong_nodes(self) -> Iterator[tuple[str, str, str]]:
+        """Yield the query, the step and the serving nodes wherever `check_reads` found others than the step's."""
+        for pair, (step, target) in itertools.product(self.pairs, READ_TARGETS.items()):
+            served_by = get_load_facts(pair[step][self.queries[0]], step).get(SERVED_BY, {})
+            yield from (
+                (query, step, served_by[query]) for query in self.queries if served_by.get(query, target) != target
+            )
 
     def _doubt_move(self) -> str:
         """Say in a clause which reads the table scans do not show to have moved; "" if all have."""
-        if not any(self._describe_unexpected_scans()):
+        if not (unmoved := dict.fromkeys(query for query, _, _ in self._list_wrong_nodes())):
             return ""
-        before, after = (get_load_facts(runs[self.queries[0]], step) for step, runs in self.shown_pair.items())
-        nodes = {query: [facts.get(SERVED_BY, {}).get(query) for facts in (before, after)] for query in self.queries}
-        moved = [query for query in self.queries if nodes[query] == list(READ_TARGETS.values())]
-        if not 0 < len(moved) < len(self.queries):
+        if not (moved := [query for query in self.queries if query not in unmoved]):
             return "the table scans do not show that the reads moved to the replicas"
-        others = join_with_and(query for query in self.queries if query not in moved)
+        others = join_with_and(unmoved)
         return (
             f"the reads of {join_with_and(moved)} moved to the replicas, but the table scans show no move of {others}"
         )
 
-    def get_first_pair(self, query: str) -> dict[str, Run]:
-        """Return a query's first run of each step, by titles for `plots.side_by_side`."""
-        suffix = f" (pair 1 of {len(self.pairs)})" if len(self.pairs) > 1 else ""
-        return {step + suffix: runs[query] for step, runs in self.pairs[0].items()}
-
-    def tabulate(self) -> pd.DataFrame:
-        """Return the table of `tables.side_by_side` for all queries."""
-        return side_by_side(self.runs_by_step, paired=True)
-
     def tabulate_scans(self) -> pd.DataFrame:
-        """Return each node's share of the table scans in each step, in percent."""
-        if not all(map(_has_sampled_scans, self.runs.values())):
-            return self._tabulate_checked_scans()
-        shares = {step: _compute_scan_percents(runs) for step, runs in self.runs_by_step.items()}
-        return pd.DataFrame(shares).fillna(0).astype(int).rename_axis("node")
-
-    def _tabulate_checked_scans(self) -> pd.DataFrame:
-        """Return the shares from the check before each step, which counted the replicas' scans together."""
-        firsts = {step: runs[self.queries[0]] for step, runs in self.shown_pair.items()}
-        last, shares = firsts["after"], {}
-        names = {"primary": get_primary_name(last), "replicas": " + ".join(list_replica_names(last))}
-        for step, run in firsts.items():
-            facts = get_load_facts(run, step)
-            scans = pd.Series({name: sum(facts.get(group, {}).values()) for group, name in names.items()})
-            shares[step] = 100 * scans / scans.sum()
-        return pd.DataFrame(shares).fillna(0).round().astype(int).rename_axis("node")
+        """Return the table scans per request that `check_reads` counted on the primary and the replicas."""
+        columns = {}
+        for (step, runs), nodes in itertools.product(self.shown_pair.items(), READ_TARGETS.values()):
+            columns[f"{step}: {nodes}"] = get_load_facts(runs[self.queries[0]], step).get(nodes, {})
+        return pd.DataFrame(columns, index=pd.Index(self.queries, name="query")).dropna(axis="columns")
 
     def chart(self, with_quota: Mapping[str, Run] | None = None) -> Chart:
         """Chart each query's throughput and latency, and those of the loads `with_quota`, which are given by step."""
@@ -153,22 +129,29 @@ class ReadComparison:
 
     def list_warnings(self) -> list[str]:
         """Return a warning if more than the move has changed since the first load."""
-        first, last = self.pairs[0]["before"][self.queries[0]], self.pairs[-1]["after"][self.queries[0]]
-        return describe_changed_conditions(first, {**last.parameters, **get_load_facts(last)})
-
-    def describe_throughput(self) -> str:
-        """Return the finding's lines on the throughput and on the method."""
-        return f"{self.finding.lines.get('Throughput', '')} {self.describe_method()}".strip()
-
-    def describe_latency(self) -> str:
-        return self.finding.lines.get("Latency", "")
+        before, after = self.pairs[0]["before"][self.queries[0]], self.pairs[-1]["after"][self.queries[0]]
+        first, last = ({**run.parameters, **get_load_facts(run)} for run in (before, after))
+        differing = {name for name in first.keys() & last.keys() if first[name] != last[name]}
+        changes = [
+            f"{name} from {first[name]:g} to {last[name]:g}" for name in ("vus", "duration_s") if name in differing
+        ]
+        if "rows" in differing and not math.isclose(first["rows"], last["rows"], rel_tol=_MAX_ROW_CHANGE):
+            changes.append(f"the table from {first['rows']:,} to {last['rows']:,} rows")
+        changes += dict.fromkeys(subject for name, subject in _CHECKSUMS.items() if name in differing)
+        return [f"Besides the move, these changed between the loads: {join_with_and(changes)}."] if changes else []
 
     def describe_method(self) -> str:
         """Say in one sentence how the loads were compared, and what weakens that comparison."""
         users = format_quantity(self.pairs[-1]["after"][self.queries[0]].parameter("vus", int), "user")
-        clauses = [self._introduce_method(users), *self._describe_unexpected_scans()]
-        clauses += filter(None, [self._describe_idle_replicas(), self._describe_uncertainty()])
-        if unpaired := self._list_unpaired_queries():
+        if self.in_turns:
+            clauses = [f"a backend from before the move and one from after it took turns, each with {users}"]
+        else:
+            clauses = [f"each query had {format_quantity(len(self.pairs), 'pair')} of loads, with {users}"]
+        for query, step, nodes in dict.fromkeys(self._list_wrong_nodes()):
+            clauses.append(f"{nodes if nodes == NO_NODE else f'the {nodes}'} served {query} {step} the move")
+        clauses += filter(None, [self._describe_uncertainty()])
+        measured = dict.fromkeys(query for runs in self.pairs[0].values() for query in runs)
+        if unpaired := [query for query in measured if query not in self.queries]:
             clauses.append(
                 f"{join_with_and(unpaired)} did not run on both sides of the move, so there is no comparison"
             )
@@ -178,45 +161,25 @@ class ReadComparison:
             clauses.append(f"with {join_with_and(added)}, the serving nodes also had more open connections")
         return capitalize_first("; ".join(clauses)) + "."
 
-    def _list_unpaired_queries(self) -> list[str]:
-        measured = dict.fromkeys(query for runs in self.pairs[0].values() for query in runs)
-        return [query for query in measured if query not in self.queries]
-
-    def _introduce_method(self, users: str) -> str:
-        return f"each query had {format_quantity(len(self.pairs), 'pair')} of loads, with {users}"
-
-    def _estimate_valid_changes(self, metric: str) -> dict[str, Change]:
-        valid = {query: loads for query, loads in self._loads.items() if all(load.is_valid for load in loads)}
-        return {query: estimate_change(before, after, metric) for query, (before, after) in valid.items()}
-
     def _describe_uncertainty(self) -> str:
         """Say why a change may be drift of the machine's speed; "" if the order of the loads guards against that."""
-        kinds = {change.kind for change in self._estimate_valid_changes("requests_per_s").values()}
-        if kinds == {None}:
-            return "a change may be drift of the machine"
-        if IntervalKind.PAIRS_IN_ONE_ORDER in kinds:
+        valid = [loads for loads in self._loads.values() if all(load.is_valid for load in loads)]
+        changes = [estimate_change(before, after, "requests_per_s") for before, after in valid]
+        if changes and not any(change.interval for change in changes):
+            return "there is no confidence interval" if self.in_turns else "a change may be drift of the machine"
+        if any(change.kind is IntervalKind.PAIRS_IN_ONE_ORDER for change in changes):
             return "all pairs ran in the same order, so a steady drift of the machine looks like a change"
         return ""
 
-    def _has_moved_to_replicas(self) -> bool:
-        """Return whether the samples show that a replica served each query after the move."""
-        return all(_find_serving_nodes(after) - {get_primary_name(after.run)} for _, after in self._loads.values())
-
-    def _describe_idle_replicas(self) -> str:
-        """Name the replicas that served neither query after the move, although others did; otherwise return ""."""
-        runs = [run for pair in self.pairs for run in pair["after"].values()]
-        if not self._has_moved_to_replicas() or not (idle := set.intersection(*map(_find_idle_replicas, runs))):
-            return ""
-        serving = sorted({name for run in runs for name in list_replica_names(run)} - idle)
-        percents = _compute_scan_percents(runs)
-        shares = join_with_and(f"{name} had {percents[name]} %" for name in sorted(idle))
-        return f"of the replicas, only {join_with_and(serving)} served the reads ({shares} of the table scans)"
-
     def _find_added_connections(self) -> dict[str, tuple[float, float]]:
         """Return the connections before and after the move, for each query with a clear increase."""
+        if self.in_turns or any(self._list_wrong_nodes()):  # In turns, both backends' pools stay open.
+            return {}
         added = {}
         for query, (first, second) in self._loads.items():
-            before, after = _count_serving_connections(first), _count_serving_connections(second)
+            before = first.read_figure(get_primary_name(first.run), "connections")
+            replicas = [node.name for node in second.run.record.nodes if node.role == "replica"]
+            after = sum(second.read_figure(name, "connections") for name in replicas)
             usable = min(after, second.run.parameter("vus", int))  # A user has one request in flight.
             if usable >= _MORE_CONNECTIONS_RATIO * before and usable >= before + _MORE_CONNECTIONS_COUNT:
                 added[query] = before, after
@@ -234,24 +197,11 @@ class ReadComparison:
             "move changed two things: for a fair comparison, keep their total size the same."
         )
 
-    def _describe_unexpected_scans(self) -> Iterator[str]:
-        scans = self.tabulate_scans()
-        for step, runs in self.pairs[0].items():
-            for query, served_by in get_load_facts(runs[self.queries[0]], step).get(SERVED_BY, {}).items():
-                if is_separate_server(served_by):  # The loads sample only the nodes.
-                    yield f"the {served_by} served {query} {step} the move"
-            on_primary = scans[step][get_primary_name(runs[self.queries[0]])]
-            on_target = on_primary if step == "before" else 100 - on_primary
-            if not scans[step].any():
-                yield f"no node reported a table scan {step} the move"
-            elif on_target < 100 * SERVING_SHARE:
-                yield f"the {READ_TARGETS[step]} had only {on_target} % of the table scans {step} the move"
-
 
 def describe_quota_comparison(runs: Mapping[str, Run]) -> str:
     """Describe the throughput of the loads with a CPU quota, which are given by step."""
     (group,) = LoadComparison(runs).groups
-    quotas = {list_load_usages(run)[0].quotas.get(get_primary_name(run)) for run in runs.values()} - {None}
+    quotas = set(map(get_quota, runs.values())) - {None}
     quota = f"a quota of {quotas.pop():g} CPU" if len(quotas) == 1 else "a CPU quota"
     users = format_quantity(runs["after"].parameter("vus", int), "user")
     fewest = min(int(run.table()["requests"].sum()) for run in runs.values())
@@ -272,59 +222,4 @@ def _describe_change(name: str, before: ComparedLoad, after: ComparedLoad) -> st
         return f"{name} has no valid comparison"
     change = estimate_change(before, after, "requests_per_s")
     text = f"{name} went from {format_number(change.before)} to {format_number(change.after)} requests/s"
-    if math.isnan(change.relative):
-        return text
-    details = [format_relative_change(change.relative)]
-    if change.interval:
-        paired = "" if change.kind is IntervalKind.WITHIN_RUN else "paired "
-        details += [f"{paired}95 % CI {format_change_interval(*change.interval)}", change.verdict]
-    return f"{text} ({', '.join(details)})"
-
-
-def _find_serving_nodes(load: ComparedLoad) -> set[str]:
-    """Return the nodes with a clear share of a load's table scans; none if the scans were not sampled."""
-    if not all(map(_has_sampled_scans, load.runs)):
-        return set()
-    scans = pd.DataFrame(map(count_scans, load.runs)).sum()
-    return set(scans.index[scans > _MIN_NODE_SHARE * scans.sum()])
-
-
-def list_replica_names(run: Run) -> list[str]:
-    return [node.name for node in run.record.nodes if node.role == "replica"]
-
-
-def _find_idle_replicas(run: Run) -> set[str]:
-    """Return the replicas with hardly any of the replicas' table scans; none unless all were sampled."""
-    replicas = list_replica_names(run)
-    if not _has_sampled_scans(run) or any(_read_scan_counter(run, name).count() < 2 for name in replicas):
-        return set()
-    scans = count_scans(run)
-    threshold = _MAX_IDLE_SHARE * sum(scans[name] for name in replicas)
-    return {name for name in replicas if scans[name] < threshold}
-
-
-def _compute_scan_percents(runs: Sequence[Run]) -> pd.Series[int]:
-    counts: pd.Series[int] = pd.DataFrame(map(count_scans, runs)).sum()
-    return (100 * counts / counts.sum()).fillna(0).round().astype(int)
-
-
-def _count_serving_connections(load: ComparedLoad) -> float:
-    """Return the mean open connections of all serving nodes together; NaN if those nodes are unknown."""
-    nodes = _find_serving_nodes(load)
-    return sum(load.read_figure(node, "connections") for node in nodes) if nodes else math.nan
-
-
-def _has_sampled_scans(run: Run) -> bool:
-    """Return False if a student has renamed or removed the lab's sampled query."""
-    samples = read_query_samples(run)
-    return all("scans" in getattr(samples.get(f"scans on {node.name}"), "values", ()) for node in run.record.nodes)
-
-
-def _read_scan_counter(run: Run, node: str) -> pd.Series[float]:
-    return run.samples(f"scans on {node}")["scans"]
-
-
-def count_scans(run: Run) -> pd.Series[int]:
-    """Return each node's table scans during a load that has sampled them as "scans on NODE"."""
-    counters = {node.name: _read_scan_counter(run, node.name) for node in run.record.nodes}
-    return pd.Series({name: int(counter.diff().clip(lower=0).sum()) for name, counter in counters.items()})
+    return text if math.isnan(change.relative) else f"{text} ({format_relative_change(change.relative)})"

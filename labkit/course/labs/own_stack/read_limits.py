@@ -14,8 +14,8 @@ from labkit.analysis.frames.outside_backend import list_backend_processes
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.frames.saturation_rules import OTHER_PROGRAMS, Saturation, find_saturation
 from labkit.analysis.summaries.html import render_inline_code
-from labkit.course.labs.own_stack import request_costs
 from labkit.course.labs.own_stack.step_runs import get_load_facts
+from labkit.kit.backend import request_costs
 from labkit.results.store import Run
 
 
@@ -156,7 +156,7 @@ def _suggest_remedy(limit: Saturation, usage: LoadUsage, *, scans_table: bool, l
     """Name what would raise a limit; "" if the limit is unknown, or if its figures suggest no remedy."""
     is_node = limit.node in usage.nodes
     if scans_table and is_node and limit.resource:
-        return "an index that the query can use"
+        return "an index with which the query reads fewer rows"
     match limit.kind:
         case "quota" if limit.is_cpuset:
             return f"more cores in {limit.resource}"

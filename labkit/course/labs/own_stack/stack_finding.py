@@ -1,16 +1,39 @@
-"""Lab 4's finding and warnings, as functions of the read loads, those with a CPU quota, and the kills."""
+"""Lab 4's finding, limits and warnings, as functions of the read loads, those with a CPU quota, and the kills."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from labkit.analysis.charts.notebook_output import CellOutput
+from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
+from labkit.analysis.summaries.html import render_inline_code
 from labkit.course.labs import kill_finding, lab_report
 from labkit.course.labs.own_stack import loss_report
-from labkit.course.labs.own_stack.read_comparison import ReadComparison, describe_quota_comparison
+from labkit.course.labs.own_stack.read_comparison import ReadComparison, describe_node_cpu, describe_quota_comparison
 from labkit.course.labs.own_stack.read_limits import ReadLimits
-from labkit.course.labs.own_stack.step_runs import get_start
+from labkit.course.labs.own_stack.step_runs import get_start, group_by_query
 from labkit.results.store import Run
+
+_QUOTA_NOTE = (
+    "The quota imitates small servers that each have CPU of their own. This is one pair of short loads, so the change "
+    "is a rough figure."
+)
+
+
+def build_limits(reads: ReadComparison, with_quota: Mapping[str, Run]) -> list[CellOutput]:
+    """Render the table scans, the limits of the first pair of loads, and the result of those with a CPU quota."""
+    scans, limits = reads.tabulate_scans(), ReadLimits(reads.shown_pair)
+    outputs = [build_html_output(tag("h3", "Table scans per request"))]
+    outputs.append(CellOutput({"text/html": scans.to_html(), "text/plain": scans.to_string()}))
+    pair = f" of pair 1 of {len(reads.pairs)}" if len(reads.pairs) > 1 else ""
+    outputs.append(build_html_output(tag("h3", f"The limits{pair}")))
+    outputs += limits.build_outputs([*limits.list_explanations(), reads.describe_added_connections()])
+    if with_quota:
+        result = render_inline_code(describe_quota_comparison(with_quota))
+        outputs.append(build_html_output(tag("h3", "With a CPU quota"), result))
+        limits = ReadLimits({step: group_by_query([run]) for step, run in with_quota.items()})
+        outputs += limits.build_outputs([describe_node_cpu(with_quota["after"]), _QUOTA_NOTE])
+    return outputs
 
 
 def build_finding(

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import re
 import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any
+
+import pandas as pd
 
 from labkit._internal import paths
 from labkit._internal.names import LOAD_TEST
@@ -17,6 +20,8 @@ from labkit.results.store import Run, read_run
 
 Reads = Mapping[str, Sequence[Run]]
 """The read loads, one for each query, under "before" and "after". Later pairs are under "after 2" and so on."""
+RunsByName = Mapping[str, Run]
+"""The loads with a CPU quota by step, or the write loads by replication mode."""
 Pair = Mapping[str, Mapping[str, Run]]
 """The runs of one pair of loads, by step and query."""
 
@@ -24,11 +29,12 @@ READ_TARGETS = {"before": "primary", "after": "replicas"}
 KILL_MODES = ("ANY 1", "FIRST 1", "async", "keep")
 QUERIES = ("get-user", "search-users")
 """The queries of a step whose runs do not list them, as those of labkit 0.12 and earlier."""
+IN_TURNS = "in turns"
 SECOND_BACKEND = "second_backend"
 """The key of a load's facts under which turns have the facts of the backend "before"."""
 _GET_LOADS = (
     make_text_remedy("run their cell"),
-    make_text_remedy("if they had finished earlier, run `runs, limited, kills = lab.open_runs()`"),
+    make_text_remedy("if they had finished earlier, run `runs, limited, kills = job.open_runs()`"),
 )
 _FACTS_FIELD, _STEP_FIELD = "lab_4", "lab_4_step"
 
@@ -47,7 +53,7 @@ def make_label(project: object, key: str) -> str:
 
 
 def _identify(project: object) -> str:
-    return f"{zlib.crc32(str(project).encode()):08x}"
+    return f"{_compute_checksum(project):08x}"
 
 
 def store_step(run: Run, project: object, step: str, pair: int) -> None:
@@ -56,22 +62,48 @@ def store_step(run: Run, project: object, step: str, pair: int) -> None:
     run.update(**fields)
 
 
-def store_load_facts(run: Run, facts: Mapping[str, Any]) -> None:
-    """Add to run.json what a load test does not record: `queries`, `rows`, `indexes`, `requests` and `login_ns`.
+def collect_facts(
+    loads: Sequence[Run], checks: pd.DataFrame | Mapping[str, pd.DataFrame], table: Mapping[str, Any] | None
+) -> dict[str, Any]:
+    """Return what a step's loads do not record: the results of `check_reads`, and what must stay the same."""
+    if not isinstance(checks, pd.DataFrame):
+        return collect_facts(loads, checks["after"], table) | {SECOND_BACKEND: _convert_checks(checks["before"])}
+    facts = _convert_checks(checks) | {"queries": list(group_by_query(loads))}
+    # A request without placeholders may hold the id of a user whom each start of the lab registers anew.
+    requests = [text if re.search(r"{\w", text) else name for name, text in checks["request"].items()]
+    facts["definitions"] = _compute_checksum(requests)
+    if table:
+        facts |= {"rows": table["rows"], "indexes": _compute_checksum([(index,) for index in table["indexes"]])}
+    return facts
 
-    The facts in `read_check.COSTS` have each query's figure of `read_check.add_row_counts`.
-    """
+
+def _convert_checks(checks: pd.DataFrame) -> dict[str, Any]:
+    """Return each column by query, without the requests, whose paths may hold a secret."""
+    return {str(name): checks[name].to_dict() for name in checks if name != "request"}
+
+
+def _compute_checksum(value: object) -> int:
+    return zlib.crc32(str(value).encode())
+
+
+def store_load_facts(run: Run, facts: Mapping[str, Any]) -> None:
+    """Add the result of `collect_facts` to run.json."""
     fields: Any = {_FACTS_FIELD: dict(facts)}
     run.update(**fields)
 
 
 def get_load_facts(run: Run, step: str = "after") -> Mapping[str, Any]:
-    """Return the facts of `store_load_facts`; empty for any other run, such as the mixed load of a saved notebook.
+    """Return the facts of `store_load_facts`; empty for any other run.
 
     If two backends took turns in the run, `step` selects one of them.
     """
     facts = dict((run.record.model_extra or {}).get(_FACTS_FIELD, {}))
     return facts | facts.get(SECOND_BACKEND, {}) if step == "before" else facts
+
+
+def took_turns(reads: Reads) -> bool:
+    """Return whether the loads after the move are the turns of two backends, which need no loads before it."""
+    return any(SECOND_BACKEND in get_load_facts(run) for run in reads.get("after", ()))
 
 
 def get_start(run: Run) -> str:
@@ -106,18 +138,19 @@ def list_pairs(reads: Reads) -> list[Pair]:
     return pairs
 
 
-def select_quota_runs(limited: Mapping[str, Run], first_loads: Sequence[Run]) -> dict[str, Run]:
-    """Return the loads with a quota that followed `first_loads`, by step. "after" counts only after "before"."""
-    runs, since = {}, get_start(first_loads[-1])
+def select_quota_runs(limited: RunsByName, reads: Reads) -> dict[str, Run]:
+    """Return the loads with a quota that followed their step's read loads. "after" counts only after "before"."""
+    runs: dict[str, Run] = {}
     for step in READ_TARGETS:
-        if step not in limited or get_start(limited[step]) < since:
+        earlier = [*reads.get(step, ()), *runs.values()]
+        if step not in limited or any(get_start(limited[step]) < get_start(run) for run in earlier):
             break
-        runs[step], since = limited[step], get_start(limited[step])
+        runs[step] = limited[step]
     return runs
 
 
 class StoredRuns:
-    """A project's stored runs by their keys. A run that stores no step, as from a saved copy, goes by its label."""
+    """A project's stored runs by their keys. A run that stores no step goes by its label."""
 
     def __init__(self, project: object) -> None:
         self._by_key: dict[str, list[Run]] = {}
@@ -128,9 +161,6 @@ class StoredRuns:
                 self._by_key.setdefault(name_step(stored["step"], stored["pair"]), []).append(run)
             elif run.label.startswith("lab 4 ") and run.label.endswith(f" {checksum}"):
                 self._by_key.setdefault(run.label.removeprefix("lab 4 ").removesuffix(f" {checksum}"), []).append(run)
-
-    def has(self, key: str) -> bool:
-        return key in self._by_key
 
     def find_newest(self, key: str) -> Run | None:
         """Return the newest run of a step; None if there is none, or if it was interrupted."""

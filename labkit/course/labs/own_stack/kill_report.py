@@ -1,0 +1,65 @@
+"""The evidence of lab 4's loss experiments, as its hand-in shows it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import pandas as pd
+from psycopg.sql import quote
+
+from labkit._internal.number_formatting import format_quantity, join_with_and
+from labkit.course.labs import kill_finding
+from labkit.course.labs.own_stack import loss_report
+from labkit.course.labs.own_stack.kill_chart import plot_acknowledged_writes
+from labkit.course.labs.own_stack.step_runs import RunsByName
+from labkit.results.schema.events import UserOperation
+from labkit.results.store import Run
+
+Evidence = tuple[pd.DataFrame, pd.DataFrame, str]
+"""pg_stat_replication before a kill, the WAL positions after it, and the failover as Markdown, or "" without one."""
+
+
+def show_kills(kills: RunsByName, evidence: Mapping[str, Evidence], modes: Sequence[str]) -> None:
+    """Display the kills of `modes`, and a table that also has those of other modes."""
+    from IPython.display import Markdown, display  # the slim distribution has no IPython
+
+    for number, mode in enumerate(mode for mode in modes if mode in kills):
+        run = kills[mode]
+        display(Markdown(f"## Killing the primary with {kill_finding.name_mode(mode)}\n\n{_describe_mode(run, mode)}"))
+        if mode in evidence:
+            replication, positions, failover = evidence[mode]
+            display(Markdown("### `pg_stat_replication` in this mode"), replication)
+            display(Markdown("### WAL positions after `docker kill` of the primary"), positions.rename_axis("replica"))
+            if failover:
+                display(Markdown(f"### Failover\n\n{failover}"))
+        heading = f"### Result with {format_quantity(run.parameter('vus', int), 'writer')}"
+        fault = _describe_disconnections(run) if number == 0 else ""  # both modes get the same fault
+        display(Markdown(f"{heading}\n\n{fault}".rstrip()), plot_acknowledged_writes(run, mode))
+        display(Markdown(loss_report.describe_audit(run, mode)))
+    display(Markdown("## Acknowledged and lost rows"), loss_report.tabulate_losses(kills, modes))
+
+
+def _describe_mode(run: Run, mode: str) -> str:
+    """Return the primary's two settings as Markdown: the statements that set them, or for "keep" their values."""
+    primary = next(node for node in run.record.nodes if node.role == "primary")
+    names = ("synchronous_standby_names", "synchronous_commit")
+    lines = [f"{name} = {quote(primary.settings[name])}" for name in names]
+    if mode == "keep":
+        return "\n".join(["The lab kept the primary's own settings:", "", "```ini", *lines, "```"])
+    statements = [*(f"ALTER SYSTEM SET {line};" for line in lines), "SELECT pg_reload_conf();"]
+    return "\n".join(["```sql", f"-- on {primary.name}, and likewise on the replicas", *statements, "```"])
+
+
+def _describe_disconnections(run: Run) -> str:
+    """Say how the replicas lost their connections during a write load; "" if all of them kept streaming."""
+    clauses = []
+    if disconnected := _list_targets(run, "disconnect"):
+        order = " and then ".join(disconnected)
+        clauses.append(f"disconnected {order}, by setting `primary_slot_name` to a slot that does not exist")
+    if stopped := _list_targets(run, "stop"):
+        clauses.append(f"stopped {join_with_and(stopped)}")
+    return f"To cause replication lag, the lab {', and '.join(clauses)}." if clauses else ""
+
+
+def _list_targets(run: Run, verb: str) -> list[str]:
+    return [name for event in run.events_of(UserOperation) if event.verb == verb for name in event.targets]

@@ -1,0 +1,56 @@
+"""One execution of a lab on a Compose project: the student's, or else the example."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import urlsplit
+
+from labkit._internal.progress import print_notice
+from labkit.clusters.providers.compose import saved_settings
+from labkit.clusters.providers.compose.cluster import ComposeCluster
+from labkit.clusters.providers.provider_metadata import ProviderName
+from labkit.course.labs.base_job import BaseJob
+from labkit.course.labs.lab_parameters import ComposeLab, has_default_name
+from labkit.course.labs.lab_reservation import RESERVATIONS
+from labkit.course.labs.own_stack.example_stack import compose_example
+from labkit.kit.backend.discovery.backend_api import API_PARAMETERS, DEFAULT_URL
+
+
+class StackJob(BaseJob):
+    """One execution of a lab on a Compose project; from `labkit.start_lab`."""
+
+    def __init__(self, key: tuple[ProviderName, str], p: ComposeLab, namespace: Mapping[str, Any]) -> None:
+        super().__init__(key, p, namespace)
+        self._project, self._is_example = p.project or p.cluster_name, not p.project
+        self._example_url = p.url or DEFAULT_URL
+        if self._is_example and self._example_url == DEFAULT_URL and not has_default_name(p):
+            self._example_url = RESERVATIONS[key].claim_example_url()
+            print_notice(f"The example {p.cluster_name} uses {self._example_url}.")
+
+    def start_example(self) -> str:
+        """Start the example afresh, and return its project's name. The first start downloads two images."""
+        self._compose_example("down --volumes")
+        self._compose_example("up --build --detach --wait")
+        return str(self._project)
+
+    def prepare_stack(self, stack: ComposeCluster) -> dict[str, Any]:
+        """Restore the settings and CPU limits that an aborted lab has left. Return the arguments of `find_backend`."""
+        saved_settings.restore_cpu_limits(stack)
+        saved_settings.restore_replication_settings(stack)
+        arguments = {name: value for name, value in self.parameters.items() if name in API_PARAMETERS}
+        return arguments | {"url": self._example_url} if self._is_example else arguments
+
+    def finish(self) -> None:
+        """Delete the example with its data, if the lab ran on it, and release the stack.
+
+        Raises RunError if a run since `start_lab` meets the parameter `fail_if`.
+        """
+        if self._key in RESERVATIONS:  # Once it is released, the example may be another job's.
+            self._compose_example("down --volumes")
+        super().finish()
+
+    def _compose_example(self, command: str, read_from: str = "primary") -> None:
+        if self._is_example:
+            port = str(urlsplit(self._example_url).port)
+            compose_example(str(self._project), command, BACKEND_PORT=port, READ_FROM=read_from)

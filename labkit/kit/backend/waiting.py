@@ -1,0 +1,78 @@
+"""Waits until a backend that has just started serves its requests."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from labkit.clusters.waiting import becomes_true_within
+from labkit.errors import BadInput, LabkitError
+from labkit.kit.backend.discovery import rejected_requests
+from labkit.kit.backend.discovery.openapi import Route, fetch_routes
+from labkit.kit.http_api import ApiRequest
+
+RESTART_DEADLINE_S = 60.0
+_TRIAL_REQUESTS = 5
+_ROLES = {"get-user": "get", "search-users": "search", "register": "register"}
+_WAIT_ADVICE = "If it has stopped or has lost its database connections, check its log and restart it now."
+
+
+def list_reads(requests: ApiRequest | Sequence[ApiRequest]) -> list[ApiRequest]:
+    """Return a request, or a list of them, as a list. Raises BadInput unless they only read, under distinct names."""
+    listed = list(requests) if isinstance(requests, list | tuple) else [requests]
+    reads = [each for each in listed if isinstance(each, ApiRequest)]
+    if not reads or len(reads) < len(listed):
+        raise BadInput("requests: expected a list of requests, such as [backend.get_user, backend.search]")
+    names = Counter((request.api.origin.url, request.name) for request in reads)
+    repeated = [name for (_, name), count in names.items() if count > 1]
+    problems = [f"requests: several are named {name!r}; give each its own `name`" for name in repeated]
+    problems += [
+        f"requests: {request.name} may write; if it only reads, define it with read_only=True"
+        for request in reads
+        if not request.read_only
+    ]
+    if problems:
+        raise BadInput(problems)
+    return reads
+
+
+def wait_for_backend(requests: Sequence[ApiRequest], deadline_s: float = RESTART_DEADLINE_S) -> None:
+    """Log in again, and wait until each request succeeds five times. Raises BadInput, early for a rejection."""
+    failures: list[tuple[str, LabkitError]] = []
+    first_seen: dict[int, float] = {}
+
+    def is_decided() -> bool:
+        start = time.monotonic()
+        failures[:] = _try_requests(requests, retry_s=min(deadline_s, 2))
+        statuses = [rejected_requests.get_status(error) for _, error in failures]
+        lasted_s = {status: time.monotonic() - first_seen.setdefault(status, start) for status in statuses}
+        return all(lasted_s[status] >= rejected_requests.RETRY_S.get(status, math.inf) for status in statuses)
+
+    with rejected_requests.announce_long_wait("the backend to serve its requests", deadline_s, _WAIT_ADVICE):
+        is_in_time = becomes_true_within(is_decided, deadline_s, 0.25)
+    if not failures:
+        return
+    routes: dict[str, Route] = {}
+    with contextlib.suppress(LabkitError):
+        routes = fetch_routes(requests[0].api)
+    waited = "" if is_in_time else f"waited {deadline_s:g} s for the backend: "
+    raise BadInput([waited + rejected_requests.explain_failure(role, error, routes) for role, error in failures])
+
+
+def _try_requests(requests: Sequence[ApiRequest], retry_s: float) -> Iterator[tuple[str, LabkitError]]:
+    """Yield the role and the error of a login that fails, or else of each request that does."""
+    try:
+        for api in dict.fromkeys(request.api for request in requests):
+            api.repeat_login()
+    except LabkitError as error:
+        yield "login" if rejected_requests.get_status(error) else "", error
+        return
+    for request in requests:
+        try:
+            for _ in range(_TRIAL_REQUESTS):
+                rejected_requests.send_checked(request, retry_s)
+        except LabkitError as error:
+            yield _ROLES.get(request.name, ""), error
