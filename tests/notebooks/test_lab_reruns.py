@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
 
 PARAMETERS, START, WARNINGS = "cluster_name =", "start_lab", "show_warnings"
 
-LOADS, WAITS, QUOTA, COMPARISON = "runs = {}", "alone =", "limit_cpu", "show_comparison"
+LOADS, WAITS, QUOTA, COMPARISON = "runs = {}", "alone =", "cluster.cpu_quota(", "show_comparison"
 CHART, CORES = "metrics = [", "cpu_shares(comparisons)"
 AFTER_LOADS = [CHART, WAITS, QUOTA, CORES, WARNINGS, COMPARISON]
 OWN_LOAD = 'vus = 3\nmine = labkit.load_test(cluster, "get-user", on=targets, vus=vus, duration_s=0.5)\nmine.table()'

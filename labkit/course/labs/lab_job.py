@@ -25,9 +25,7 @@ from labkit.course.labs import (
 )
 from labkit.course.labs.base_job import BaseJob
 from labkit.course.labs.control_experiment import ControlExperiment
-from labkit.course.labs.lab_reservation import (
-    keep_until_kernel_ends,
-)
+from labkit.course.labs.lab_reservation import keep_until_kernel_ends
 from labkit.course.labs.loss_finding import build_loss_finding, describe_failover
 from labkit.course.labs.manual_failover import query_replicas, wait_for_mode
 from labkit.course.labs.read_moves import name_runs
