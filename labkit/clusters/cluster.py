@@ -619,7 +619,7 @@ class Cluster(UserFacing):
                 node.limit_cpu(cpus)
             yield
 
-    def disconnect(self, replicas: Iterable[Node | str]) -> contextlib.AbstractContextManager[None]:
+    def disconnect(self, replicas: Node | str | Iterable[Node | str]) -> contextlib.AbstractContextManager[None]:
         """Call `Node.disconnect` for replicas at the start of a with-block in which you kill the primary.
 
             with cluster.disconnect(cluster.replicas()):
@@ -629,7 +629,8 @@ class Cluster(UserFacing):
         A replica that cannot be disconnected is stopped during the block if replication is asynchronous, and otherwise
         keeps streaming, with a warning.
         """
-        return replica_isolation.disconnect_replicas(self.primary(), [self.node(each) for each in replicas])
+        listed = [replicas] if isinstance(replicas, Node | str) else replicas
+        return replica_isolation.disconnect_replicas(self.primary(), [self.node(each) for each in listed])
 
     # --- the network between the nodes ------------------------------------------------------------------------------
 

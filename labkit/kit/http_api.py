@@ -143,6 +143,7 @@ class HttpApi:
     _login_secrets: list[str] = field(default_factory=list)
     _cookies: dict[str, str] = field(default_factory=dict)
     _last_login: dict[str, Any] = field(default_factory=dict)
+    _headers_before_login: dict[str, str] = field(default_factory=dict)
 
     def __repr__(self) -> str:
         return f"<HttpApi {self.origin.url}>"
@@ -204,20 +205,23 @@ class HttpApi:
         if token is None and not kept:
             raise BadInput("login: the response sets no cookie, which token=None needs")
         secrets = [*template.list_secrets(), *list_cookie_secrets(received)]
+        earlier_headers = self._headers_before_login if path == self._last_login.get("path") else self._headers
         if token is not None and (value := _read_login_token(response, str(token), kept, secrets)):
             if scheme or token_header.lower() == "authorization":
                 value = logins.format_authorization(value, scheme)
             others = {name: text for name, text in self._headers.items() if name.lower() != token_header.lower()}
             self._headers = others | _validate_headers({token_header: value})
-        self._cookies, self._login_secrets = kept, secrets
+        self._cookies, self._login_secrets, self._headers_before_login = kept, secrets, earlier_headers
         self._last_login = {"path": path, "json": json, "data": data, "headers": headers, "service": service}
         self._last_login |= {"token": token, "scheme": scheme, "token_header": token_header, "cookies": cookies}
         return self
 
     def repeat_login(self) -> None:
-        """Repeat the last `login`, if there was one. Raises BadInput if it is refused."""
+        """Repeat the last `login`, if there was one, without sending its token. Raises BadInput if it is refused."""
         if self._last_login:
-            self.login(**self._last_login)
+            # A backend may reject an expired token on every path, and the token may have replaced Basic credentials.
+            logged_out = replace(self, _headers=self._headers_before_login)
+            vars(self).update(vars(logged_out.login(**self._last_login)))
 
     def get(self, path: str, rows: pd.DataFrame | None = None, **options: Unpack[RequestOptions]) -> ApiRequest:
         """Describe a GET request. Nothing is sent until `send()` or a load test. Raises BadInput.

@@ -340,9 +340,7 @@ class BackgroundLoad(BackgroundRun):
             problems.append(f"deadline_s: {deadline_s!r} is not a number of seconds")
         if problems:
             raise BadInput(problems)
-        if not self.run.record.load_writes:
-            raise LoadError("this background load only reads, so it has no writes to wait for")
-        self._check_is_running()
+        self._check_is_writing()
         with tempfile.NamedTemporaryFile(dir=self._waits_folder) as file:
             began_ns, reports = time.monotonic_ns(), bytearray()
 
@@ -372,13 +370,18 @@ class BackgroundLoad(BackgroundRun):
 
         If no commit waits, it returns after 15 s or 4 MiB of WAL. Raises as `wait_for_acknowledged` does.
         """
+        self._check_is_writing()
         primary = self._request.cluster.primary()
         if is_asynchronous(primary):
             self.wait_for_acknowledged()
             time.sleep(_UNREPLICATED_S)
         else:
-            self._check_is_running()
             wait_for_waiting_commit(primary)
+
+    def _check_is_writing(self) -> None:
+        if not self.run.record.load_writes:
+            raise LoadError("this background load only reads, so it has no writes to wait for")
+        self._check_is_running()
 
     def _check_is_running(self) -> None:
         if self._job.future.done():

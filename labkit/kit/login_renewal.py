@@ -16,23 +16,29 @@ _APIS_UNDER_LOAD: list[HttpApi] = []
 
 @contextlib.contextmanager
 def renew_logins(requests: Sequence[ApiRequest]) -> Iterator[None]:
-    """Repeat the login of each request's API, for the load that runs during the with-block.
-
-    An API that another load is using keeps its session, because a backend may allow each user only one.
-    """
+    """Repeat the login of each request's API, for the load that runs during the with-block."""
     with contextlib.ExitStack() as at_end:
         for api in dict.fromkeys(request.api for request in requests):
-            if api._last_login and api not in _APIS_UNDER_LOAD:
+            if may_log_in_again(api):
                 _renew_login(api, [each for each in requests if each.api is api and each.read_only])
             _APIS_UNDER_LOAD.append(api)
             at_end.callback(_APIS_UNDER_LOAD.remove, api)
         yield
 
 
+def may_log_in_again(api: HttpApi) -> bool:
+    """Return whether an API has a login that no load is using. A backend may allow each user only one session."""
+    return bool(api._last_login) and api not in _APIS_UNDER_LOAD
+
+
 def _renew_login(api: HttpApi, reads: Sequence[ApiRequest]) -> None:
-    """Keep the earlier session if the login fails, as without a primary, or if its token never reaches a replica."""
+    """Keep the earlier session if the login fails, as without a primary, or if a replica knows only that session."""
     earlier = copy.copy(api)
     with contextlib.suppress(LabkitError):
         api.repeat_login()
-        if reads and not becomes_true_within(lambda: reads[0].send().status not in (401, 403), _REPLICATION_S):
+        if not reads or becomes_true_within(lambda: reads[0].send().ok, _REPLICATION_S):
+            return
+        earlier_read = copy.copy(reads[0])
+        earlier_read.api = earlier
+        if earlier_read.send().ok:
             vars(api).update(vars(earlier))

@@ -47,9 +47,10 @@ def check_reads(
 
     Raises Declined unless the nodes `on` serve every request, or with `stop=False` warns.
     """
-    reads = waiting.list_reads(requests)
+    problems = waiting.list_argument_problems(stack, stop=stop)
     if on not in (None, *read_check.NODE_GROUPS):
-        raise BadInput(f'on: expected "primary", "replicas" or None, not {on!r:.60}')
+        problems.append(f'on: expected "primary", "replicas" or None, not {on!r:.60}')
+    reads = waiting.list_reads(requests, problems)
     if len({request.name for request in reads}) < len(reads):
         raise BadInput("requests: they go to several backends; check each backend in a call of its own")
     waiting.wait_for_backend(reads)

@@ -11,7 +11,7 @@ from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.errors import Declined
+from labkit.errors import BadInput, Declined
 from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.backend import capacity, failed_requests, waiting
 from labkit.kit.backend.probe import NO_RESPONSE, run_probe
@@ -52,17 +52,22 @@ def fit_users(
     The probes are not stored as runs. Raises Declined, which names a number that fits, if the given one would overload
     the backend; and if `requests` go to several backends, whose pools together take all connections of the primary.
     """
-    reads = waiting.list_reads(requests)
-    wanted = LoadTestOptions.build({"vus": capacity.MAX_AUTO_USERS if vus == AUTO else vus, "duration_s": duration_s})
+    problems = waiting.list_argument_problems(stack, allow_overload=allow_overload)
+    load = {"vus": capacity.MAX_AUTO_USERS if vus == AUTO else vus, "duration_s": duration_s}
+    try:
+        wanted = LoadTestOptions.build(load)
+    except BadInput as error:
+        problems += error.problems
+    reads = waiting.list_reads(requests, problems)
     waiting.wait_for_backend(reads)
     for request in reads:
-        capacity.warm_up(request, wanted.vus, duration_s)
-    users = capacity.choose_users(reads, duration_s) if vus == AUTO else wanted.vus
+        capacity.warm_up(request, wanted.vus, wanted.duration_s)
+    users = capacity.choose_users(reads, wanted.duration_s) if vus == AUTO else wanted.vus
     if len({request.api.origin.url for request in reads}) > 1:
         _check_connection_limit(stack, reads, users)
     if vus == AUTO:
         print_notice(f"The backend can serve these reads with vus = {users}.")
-    elif overload := _predict_overload(reads, users, duration_s):
+    elif overload := _predict_overload(reads, users, wanted.duration_s):
         if not allow_overload:
             raise overload.to_error()
         print_notice(f"Warning: {overload.reason}. Try vus = {overload.users}.")
@@ -71,10 +76,10 @@ def fit_users(
 
 def _predict_overload(requests: Sequence[ApiRequest], vus: int, duration_s: float) -> failed_requests.Overload | None:
     """Probe each request, and return an Overload if one would time out or fail with `vus` users."""
-    limits = {each.name: limit for each in requests if (limit := capacity.find_user_limit(each, vus, duration_s))}
+    limits = {each: limit for each in requests if (limit := capacity.find_user_limit(each, vus, duration_s))}
     if not limits:
         return None
-    evidence = "; ".join(_describe_limit(name, limit) for name, limit in limits.items())
+    evidence = "; ".join(_describe_limit(request.name, limit) for request, limit in limits.items())
     statuses = [limit.failed_probe.failure_status for limit in limits.values() if limit.failed_probe]
     return failed_requests.Overload(
         f"{vus:,} users would overload the backend: {evidence}",

@@ -1,4 +1,4 @@
-"""Waits until a backend that has just started serves its requests."""
+"""The first steps of a check of a backend: validate its reads, and wait until it serves them."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
+from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import becomes_true_within
 from labkit.errors import BadInput, LabkitError
 from labkit.kit.backend.discovery import rejected_requests
 from labkit.kit.backend.discovery.openapi import Route, fetch_routes
 from labkit.kit.http_api import ApiRequest
+from labkit.kit.login_renewal import may_log_in_again
 
 RESTART_DEADLINE_S = 60.0
 _TRIAL_REQUESTS = 5
@@ -20,22 +22,34 @@ _ROLES = {"get-user": "get", "search-users": "search", "register": "register"}
 _WAIT_ADVICE = "If it has stopped or has lost its database connections, check its log and restart it now."
 
 
-def list_reads(requests: ApiRequest | Sequence[ApiRequest]) -> list[ApiRequest]:
-    """Return a request, or a list of them, as a list. Raises BadInput unless they only read, under distinct names."""
+def list_argument_problems(stack: object, **flags: object) -> list[str]:
+    """List the problems of an argument that must be a cluster, and of those that must be True or False."""
+    problems = [f"{name}: expected True or False" for name, value in flags.items() if value not in (True, False)]
+    if not isinstance(stack, Cluster):
+        problems.insert(0, f"stack: expected a cluster, as from `labkit.compose`, not a {type(stack).__name__}")
+    return problems
+
+
+def list_reads(requests: ApiRequest | Sequence[ApiRequest], other_problems: Sequence[str] = ()) -> list[ApiRequest]:
+    """Return a request, or a list of them, as a list.
+
+    Raises BadInput unless they only read, under distinct names, and the caller has found no `other_problems`.
+    """
     listed = list(requests) if isinstance(requests, list | tuple) else [requests]
     reads = [each for each in listed if isinstance(each, ApiRequest)]
+    problems = list(other_problems)
     if not reads or len(reads) < len(listed):
-        raise BadInput("requests: expected a list of requests, such as [backend.get_user, backend.search]")
+        problems.append("requests: expected a list of requests, such as [backend.get_user, backend.search]")
     names = Counter((request.api.origin.url, request.name) for request in reads)
     repeated = [name for (_, name), count in names.items() if count > 1]
-    problems = [f"requests: several are named {name!r}; give each its own `name`" for name in repeated]
+    problems += [f"requests: several are named {name!r}; give each its own `name`" for name in repeated]
     problems += [
         f"requests: {request.name} may write; if it only reads, define it with read_only=True"
         for request in reads
         if not request.read_only
     ]
     if problems:
-        raise BadInput(problems)
+        raise BadInput(problems, subject="arguments")
     return reads
 
 
@@ -66,7 +80,8 @@ def _try_requests(requests: Sequence[ApiRequest], retry_s: float) -> Iterator[tu
     """Yield the role and the error of a login that fails, or else of each request that does."""
     try:
         for api in dict.fromkeys(request.api for request in requests):
-            api.repeat_login()
+            if may_log_in_again(api):
+                api.repeat_login()
     except LabkitError as error:
         yield "login" if rejected_requests.get_status(error) else "", error
         return

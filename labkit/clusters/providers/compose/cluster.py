@@ -77,6 +77,7 @@ class ComposeCluster(Cluster):
         self._warned_at = -math.inf
         self._containers: dict[str, ServiceContainer] = {}
         self._failover_statements: list[tuple[str, Any, Any]] = []
+        self._has_cpu_quota = False
 
     @property
     def containers(self) -> dict[str, ServiceContainer]:
@@ -212,8 +213,12 @@ class ComposeCluster(Cluster):
 
         If this process is killed, the end of the next such block restores the containers' own limits.
         """
-        with saved_settings.limit_all_nodes(self, cpus):
-            yield
+        is_nested, self._has_cpu_quota = self._has_cpu_quota, True  # The saved limits belong to the outermost block.
+        try:
+            with super().cpu_quota(cpus) if is_nested else saved_settings.limit_all_nodes(self, cpus):
+                yield
+        finally:
+            self._has_cpu_quota = is_nested
 
     def keep_settings(self) -> contextlib.AbstractContextManager[None]:
         """Restore synchronous_standby_names and synchronous_commit after a with-block, also after an error.
@@ -329,6 +334,7 @@ class ComposeCluster(Cluster):
         with self._operation("undo"):
             primary = FailoverUndo(self, record, deadline_s).run()
             saved_settings.restore_replication_settings(self)
+        self._failover_statements = []
         return primary
 
     def _is_already_undone(self) -> bool:

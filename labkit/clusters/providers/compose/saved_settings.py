@@ -11,6 +11,7 @@ from labkit._internal.progress import print_notice
 from labkit.clusters import disconnection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.providers.compose.managers import find_manager
 from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.compose.replication import get_control
 from labkit.errors import ClusterError
@@ -29,9 +30,12 @@ def keep_replication_settings(stack: Cluster) -> Iterator[None]:
     """Restore the replication settings after the with-block. See `ComposeCluster.keep_settings`."""
     connected = [node for node in stack.nodes if not disconnection.is_disconnected(node)]
     save_replication_settings(stack)
+    records = StackRecords.of(get_control(stack.nodes[0]))
+    saved_at, saved = records.read_settings()
     try:
         yield
     finally:
+        records.write_settings(saved_at, saved)  # An undo within the block has deleted the record.
         with contextlib.ExitStack() as steps:  # in reverse order, each even if another fails
             steps.callback(_restore_or_warn, stack)
             for node in filter(disconnection.is_disconnected, connected):
@@ -39,7 +43,7 @@ def keep_replication_settings(stack: Cluster) -> Iterator[None]:
 
 
 def _restore_or_warn(stack: Cluster) -> None:
-    if restore_replication_settings(stack):
+    if restore_replication_settings(stack) or find_manager(stack.nodes):  # A manager keeps its own settings.
         return
     _, pending = StackRecords.of(get_control(stack.nodes[0])).read_settings()
     running = [name for name, role in stack.roles().items() if role and name in pending]
@@ -48,7 +52,7 @@ def _restore_or_warn(stack: Cluster) -> None:
 
 
 def save_replication_settings(stack: Cluster) -> None:
-    """Record the settings of each running node that has no pending record. Call this again after `undo_failover`."""
+    """Record the settings of each running node that has no pending record."""
     records = StackRecords.of(get_control(stack.nodes[0]))
     saved_at, pending = records.read_settings()
     current = {name: _read_auto_conf(stack.node(name)) for name, role in stack.roles().items() if role}
