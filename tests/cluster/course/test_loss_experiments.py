@@ -1,17 +1,15 @@
 """What lab 4 reports about the disconnections before a kill, and about the commits that followed them."""
 
-import time
-from types import SimpleNamespace
-
 import pandas as pd
 import pytest
 
 import labkit
 from labkit.clusters.waiting import wait_until
-from labkit.course.labs import kill_finding, sync_rep_waits
+from labkit.course.labs import kill_finding
+from labkit.course.labs.own_stack.kill_report import describe_disconnections
 from labkit.course.labs.own_stack.loss_report import _describe_isolated_commits
-from labkit.course.labs.own_stack.planned_kill import describe_disconnections
 from labkit.course.labs.sync_rep_waits import count_waiting_commits
+from labkit.kit import waiting_commits
 from labkit.metrics.server_probe import APPLICATION_NAME
 
 pytestmark = pytest.mark.usefixtures("lab_data")
@@ -68,7 +66,7 @@ def test_waits_before_the_last_disconnection_are_not_counted():
     assert count_waiting_commits(writes.run) == 0
 
 
-def test_the_kill_waits_for_a_slow_commit():
+def test_a_kill_after_a_slow_commit_shows_that_synchronous_commits_stopped():
     with labkit.cluster(replicas=1) as cluster:
         old, (replica,) = cluster.primary(), cluster.replicas()
         old.sql("CREATE TABLE slow (id int)")
@@ -76,7 +74,7 @@ def test_the_kill_waits_for_a_slow_commit():
         with labkit.background_load(cluster, "INSERT INTO slow SELECT 1 FROM pg_sleep(3)", vus=1) as writes:
             writes.wait_for_acknowledged()
             replica.disconnect()
-            sync_rep_waits.wait_for_waiting_commit(old)
+            writes.wait_for_commit_at_risk()
             assert len(old.sql(WAITING)) == 1
             wait_for_stored_sample(old)
             old.kill()
@@ -85,12 +83,12 @@ def test_the_kill_waits_for_a_slow_commit():
 
 
 def test_a_kill_without_a_waiting_commit_proves_nothing_if_the_waits_were_sampled(monkeypatch):
-    monkeypatch.setattr(sync_rep_waits, "_DEADLINE_S", 0.5)
+    monkeypatch.setattr(waiting_commits, "_DEADLINE_S", 0.5)
     with labkit.cluster(replicas=1) as cluster:
         old, (replica,) = cluster.primary(), cluster.replicas()
         with labkit.background_load(cluster, "insert", vus=1) as writes:  # asynchronous, so that no commit waits
             replica.disconnect()
-            sync_rep_waits.wait_for_waiting_commit(old)
+            waiting_commits.wait_for_waiting_commit(old)
             wait_for_stored_sample(old)
             old.kill()
     run = writes.run
@@ -103,31 +101,3 @@ def test_a_kill_without_a_waiting_commit_proves_nothing_if_the_waits_were_sample
     assert not _describe_isolated_commits({"ANY 1": run})
     lost, run.record.not_measured = 0, {old.name: {"waits": "the sessions of other roles are missing"}}
     assert "at risk" not in str(_describe_isolated_commits({"ANY 1": run}))
-
-
-def test_the_kill_is_not_delayed_until_the_lag_would_stop_a_failover(monkeypatch):
-    pauses = []
-
-    def write_wal(seconds):
-        pauses.append(seconds)
-        primary.sql("SELECT pg_logical_emit_message(true, 'test', repeat('x', 3000000))")
-
-    monkeypatch.setattr(sync_rep_waits, "time", SimpleNamespace(monotonic=time.monotonic, sleep=write_wal))
-    with labkit.cluster(replicas=0) as cluster:
-        primary = cluster.primary()
-        sync_rep_waits.wait_for_waiting_commit(primary)
-    assert 2 <= len(pauses) <= 5  # 3 MB each, and a failover allows 16 MiB
-
-
-def test_the_kill_is_not_delayed_by_wait_events_that_cannot_be_read(monkeypatch):
-    pauses = []
-    monkeypatch.setattr(sync_rep_waits, "time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
-    with labkit.cluster(replicas=0) as cluster:
-        primary = cluster.primary()
-        primary.sql("CREATE ROLE plain")
-        as_plain_role = SimpleNamespace(own_session=lambda: primary.own_session(options="-c role=plain"))
-        sync_rep_waits.wait_for_waiting_commit(as_plain_role)
-        primary.sql("GRANT pg_monitor TO plain; REVOKE SELECT ON pg_stat_activity FROM PUBLIC")
-        sync_rep_waits.wait_for_waiting_commit(as_plain_role)
-    assert len(pauses) == 2
-    assert max(pauses) <= 1

@@ -22,7 +22,6 @@ from fixtures.stack_snapshot import snapshot_stack
 import labkit
 from labkit.clusters.providers.compose import base_backup, entrypoints, saved_settings
 from labkit.clusters.waiting import wait_until
-from labkit.clusters.providers.compose.failover_evidence import describe_failover
 from labkit.errors import BadInput, ClusterError, Declined
 
 pytestmark = [needs("docker"), pytest.mark.long, pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(900)]
@@ -185,7 +184,7 @@ def test_the_steps_of_lab_4_leave_no_trace(tmp_path):
         containers = [project.container(node.name) for node in stack.nodes]
         before = snapshot_stack(containers, UNPUBLISHED.user)
 
-        with saved_settings.limit_all_nodes(stack, 0.5):
+        with stack.cpu_quota(0.5):
             saved_settings.save_replication_settings(stack)
         stack.synchronous("ANY", 1)
         stack.node("pgasyncslave").disconnect()
@@ -310,7 +309,7 @@ def test_failed_undo_rolls_back_killed_undo_resumes_and_the_manual_rebuilds(tmp_
         assert ".reconnect()" in "".join(capsys.readouterr())
         old.kill()
         new = stack.failover("db-replica-1")
-        evidence = describe_failover(stack, new)
+        evidence = stack.describe_failover()
         assert "-- db-replica-1\nSELECT pg_promote(false);" in evidence
         assert re.search(r'-- db-replica-2\nALTER SYSTEM SET "primary_conninfo" = .*host=db-replica-1', evidence)
         assert "selected new timeline ID: 2" in evidence

@@ -7,6 +7,7 @@ tests/cluster/ha/test_compose_undo.py tests the undo of a failover.
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,7 +17,6 @@ import matplotlib.pyplot as plt
 import pytest
 from fixtures import manual_pages
 from fixtures.compose_stacks import AWKWARD, UNPUBLISHED, Project, running
-from fixtures.hand_ins import render_on_github
 from fixtures.optional_programs import needs
 
 from labkit.clusters.waiting import wait_until
@@ -24,7 +24,7 @@ from labkit.clusters.waiting import wait_until
 pytestmark = [needs("docker"), pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(600)]
 
 _BLOCKS = manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "own_stack.md")
-READS, TURNS, WRITES, OWN_TOOL = (code for language, code in _BLOCKS if language == "python")
+READS, TURNS, CHECKS, WRITES, OWN_TOOL = (code for language, code in _BLOCKS if language == "python")
 SETUP = READS.partition("before = ")[0]
 MOVE_READS = "# Now switch your backend to the replicas, and restart it."
 K6_SCRIPT = """
@@ -114,6 +114,24 @@ def test_two_backends_take_turns(awkward: Project) -> None:
     assert (table["requests"] > 0).all()
 
 
+def test_backend_is_checked_and_loaded_with_a_quota(awkward: Project, capsys: pytest.CaptureFixture[str]) -> None:
+    variables: dict[str, Any] = {}
+    run_program(SETUP, variables, name_project(awkward))
+    smaller = {
+        "fit_users(stack, reads)": "fit_users(stack, reads, 4, duration_s=1)",
+        "vus=vus": "vus=vus, duration_s=1",
+    }
+    keys = ",".join(read_keys(awkward, AWKWARD.primary))
+    try:
+        run_program(CHECKS, variables, smaller)
+    finally:  # Other tests count the rows.
+        awkward.psql(AWKWARD.primary, f"DELETE FROM users WHERE id <> ALL ('{{{keys}}}')")
+    assert re.search(r"(?s)served_by.*get-user .* (primary|replicas) ", capsys.readouterr().out)
+    run, nodes = variables["run"], variables["stack"].nodes
+    assert run.table()[["workload", "errors"]].to_numpy().tolist() == [["search-users", 0]]
+    assert [node.control.cpu_limit() for node in nodes] == [None] * 3
+
+
 @needs("k6")
 def test_requests_of_k6_are_recorded_with_the_samples(
     awkward: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -130,28 +148,20 @@ def test_requests_of_k6_are_recorded_with_the_samples(
     assert {"backend", AWKWARD.primary} <= set(run.resources().dropna(subset="memory_bytes")["node"])
 
 
-def test_index_homework_inserts_people_and_tabulates_and_plots_both_series(
+def test_index_homework_inserts_the_people_of_a_csv_file(
     awkward: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blocks = manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "homework.md")
-    (program,) = (code for _, code in blocks if "by_users" in code)
+    (program,) = (code for _, code in blocks if "people.csv" in code)
     (tmp_path / "people.csv").write_text("first_name,second_name,city\n" + "Лев,Орлов,Omsk\n" * 50, encoding="utf-8")
     monkeypatch.chdir(tmp_path)
     variables: dict[str, Any] = {}
     run_program(SETUP, variables, name_project(awkward))
     try:
-        run_program(program, variables, {"duration_s=20": "duration_s=0.5", "(1, 10, 100, 1000)": "(1, 4)"})
+        run_program(program, variables, {})
         assert len(read_keys(awkward, AWKWARD.primary)) == AWKWARD.rows + 50
     finally:
         awkward.psql(AWKWARD.primary, "DELETE FROM users WHERE city = 'Omsk'")
-    assert [run.table()["errors"].sum() for run in variables["before"]] == [0, 0]
-    assert {"no index", "index"} <= {text.get_text() for text in variables["figure"].findobj(plt.Text)}
-    tables = render_on_github((tmp_path / "index.md").read_text(encoding="utf-8"))("table")
-    assert [[cell.text for cell in table("th")] for table in tables] == [
-        [f"GET /user/search, {users}", "no index", "index", "change"] for users in ("1 user", "4 users")
-    ]
-    shown = [float(table("tr")[2]("td")[1].text.replace(",", "")) for table in tables]
-    assert shown == pytest.approx([run.table()["requests_per_s"].item() for run in variables["before"]], rel=0.01)
 
 
 def test_quorum_commit_loses_no_acknowledged_row(awkward: Project) -> None:

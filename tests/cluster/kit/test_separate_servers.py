@@ -3,15 +3,14 @@
 import contextlib
 import dataclasses
 import itertools
-import types
 
 import psycopg
 import pytest
 from fixtures.compose_stacks import AWKWARD, READY_S, running
+from fixtures.route_backend import serve_routes
 
 import labkit
 from labkit.clusters.waiting import wait_until
-from labkit.course.labs.own_stack import read_steps
 
 pytestmark = [
     pytest.mark.needs("docker"),
@@ -56,7 +55,7 @@ def test_listed_separate_server_is_refused_unless_service_chooses_the_cluster(pr
 
 
 def test_check_of_the_reads_stops_only_for_a_separate_server_with_the_same_table(project):
-    with contextlib.ExitStack() as sessions:
+    with contextlib.ExitStack() as sessions, serve_routes() as backend:
 
         def connect(service):
             address = project.compose("port", service, "5432")
@@ -73,7 +72,7 @@ def test_check_of_the_reads_stops_only_for_a_separate_server_with_the_same_table
             replica.execute("SELECT id FROM users LIMIT 1")
             shard.execute("SELECT id FROM users_102008 LIMIT 1")
 
-        requests = [types.SimpleNamespace(name=send.__name__, send=send) for send in (read_dialog, read_profile)]
+        requests = [backend.define_read(route.__name__, route) for route in (read_dialog, read_profile)]
         with pytest.raises(labkit.ClusterError, match="read_profile: separate server db-slave2") as raised:
-            read_steps.check_serving_nodes(labkit.compose(project.name), requests, "after", stop=True)
+            labkit.check_reads(labkit.compose(project.name), requests, on="replicas")
     assert "read_dialog" not in str(raised.value)

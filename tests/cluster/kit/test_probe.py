@@ -1,4 +1,4 @@
-"""Lab 4's probe loads the backend as a load test does, and does no work of its own for each request."""
+"""The probe of `labkit.fit_users` loads the backend as a load test does, without work of its own for each request."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ import pytest
 from fixtures.api_server import ApiServer, serve_api
 
 import labkit
-from labkit.kit.backend.probe import NO_RESPONSE, run_probe
 from labkit.kit import http_api
+from labkit.kit.backend.probe import NO_RESPONSE, run_probe
 from labkit.loadgen.http_api import secrets
 from labkit.loadgen.http_api.origin import Origin
 
