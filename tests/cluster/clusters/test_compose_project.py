@@ -17,10 +17,9 @@ from fixtures.optional_programs import needs
 
 import labkit
 from labkit.analysis.frames.operation_effects import list_operation_effects
-from labkit.clusters.providers.compose import saved_settings
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.waiting import wait_until
-from labkit.kit.backend.discovery import api_discovery
+from labkit.course.labs.own_stack.stack_checks import check_replicas
 from labkit.errors import BadInput, ClusterError, Declined
 from labkit.results.schema.events import UserOperation
 
@@ -182,7 +181,7 @@ def test_next_call_shows_and_undoes_a_freeze_and_a_cpu_limit(
     assert inspect(project, "dbSlave2")["HostConfig"]["NanoCpus"] == 900_000_000, "the user's own limit"
 
 
-def test_a_labs_quota_is_undone_after_an_interrupt_and_after_a_killed_kernel(stack, project, monkeypatch):
+def test_a_labs_quota_is_undone_after_an_interrupt_and_after_a_killed_kernel(stack, project, start_lab_4):
     def read_limits():
         configs = [inspect(project, name)["HostConfig"] for name in NODES]
         return [(config["NanoCpus"] / 1e9, config["CpuQuota"]) for config in configs]
@@ -193,26 +192,23 @@ def test_a_labs_quota_is_undone_after_an_interrupt_and_after_a_killed_kernel(sta
     subprocess.run(["docker", "update", "--cpus=0.9", project.container("dbSlave2")], check=True)
     stack.node("db-slave1").limit_cpu(0.7)
     own_limits = [(0, -1), (0, 70_000), (0.9, 0)]
-    with pytest.raises(KeyboardInterrupt), saved_settings.limit_all_nodes(stack, 0.5):
+    with pytest.raises(KeyboardInterrupt), stack.cpu_quota(0.5):
         raise KeyboardInterrupt
     assert read_limits() == own_limits
 
     program = f"""
 import os, labkit
-from labkit.clusters.providers.compose import saved_settings
-with saved_settings.limit_all_nodes(labkit.compose({project.name!r}), 0.5):
+with labkit.compose({project.name!r}).cpu_quota(0.5):
     os._exit(0)"""
     subprocess.run([sys.executable, "-c", program], check=True, timeout=READY_S)
     assert (read_limits(), list_limited_nodes()) == ([(0, 50_000), (0, 50_000), (0.5, 0)], set(NODES))
-    monkeypatch.setattr(api_discovery, "find_api", lambda *_, **__: "")  # this project has no backend
-    labkit.StackLab(project.name, None, "keep", allow_undo=False, example="").find_backend(stack, {"repeats": 1})
+    start_lab_4(project=project.name)["job"].prepare_stack(stack)
     assert (read_limits(), list_limited_nodes()) == (own_limits, {"db-slave1"})
     stack.node("db-slave1").limit_cpu(None)
 
 
-def test_standby_names_that_match_no_replica_are_reported_by_the_check_and_the_lab(stack, project, capsys):
+def test_standby_names_that_match_no_replica_are_reported_by_the_check_and_the_lab(stack, capsys):
     primary, blocking = stack.primary(), list(stack.check(blocking_only=True).problem)
-    lab = labkit.StackLab(project.name, None, "keep", allow_undo=False, example="")
     before = {node: node.settings(["synchronous_standby_names", "synchronous_commit"]) for node in stack.nodes}
     primary.configure({"synchronous_standby_names": 'ANY 1 ("no-such-service")', "synchronous_commit": "on"})
     try:
@@ -220,10 +216,10 @@ def test_standby_names_that_match_no_replica_are_reported_by_the_check_and_the_l
         assert all(name in problem for name in primary.sql("TABLE pg_stat_replication").application_name)
         assert problem.endswith("sessions that set synchronous_commit to local or off do not wait")
         assert list(stack.check(blocking_only=True).problem) == blocking
-        lab.check_replicas(stack)
+        check_replicas(stack, is_listed=False)
         assert re.search(r"synchronous_standby_names.*application_name", capsys.readouterr().out)
         stack.synchronous("ANY", 1)  # the manual's advice
-        lab.check_replicas(stack)
+        check_replicas(stack, is_listed=False)
         assert "synchronous_standby_names" not in capsys.readouterr().out
     finally:
         for node, settings in before.items():

@@ -65,14 +65,14 @@ labkit.down(name=name, provider="docker", purge=True)
 EXAMPLE_SCENARIO = """
 import os
 import labkit
-from labkit.course.labs.own_stack.stack_lab import StackLab
 
-lab = StackLab("", os.environ["URL"], "keep", allow_undo=False, example=os.environ["NAME"])
-lab.start_example()
-stack = labkit.compose(lab.name)
+cluster_name, url = os.environ["NAME"], os.environ["URL"]
+mode, move_reads, move_reads_back, repeats = "keep", "", "", 1
+job = labkit.start_lab(4, revision=3)
+stack = labkit.compose(job.start_example())
 assert [node.sql("SELECT count(*) AS n FROM users").n[0] for node in stack.nodes] == [50, 50, 50]
-lab.direct_reads("replicas", "")
-lab.remove_example()
+job.move_reads(stack, "after", pair=2)
+job.finish()
 """
 
 

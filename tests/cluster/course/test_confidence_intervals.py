@@ -1,6 +1,5 @@
 """Lab 4's two ways to a confidence interval: a second backend that takes turns, and pairs in alternating order."""
 
-import contextlib
 import dataclasses
 import functools
 import re
@@ -10,109 +9,118 @@ import types
 import pytest
 from fixtures.compose_stacks import AWKWARD, running
 from fixtures.lab_4_cells import (
+    COMPARISON,
     FIRST_LOADS,
     LATER_LOADS,
+    ONE_QUERY,
     PAIRS,
-    Api,
-    get_port,
-    open_lab,
+    TURNS,
+    list_ids,
     run_cell,
+    run_loads,
     serve_backend,
     show_finding,
+    start_servers,
 )
 from fixtures.optional_programs import needs
 
 import labkit
 from labkit.clusters.providers.compose.profiles import find_dependency_profiles
 from labkit.course.labs.lab_parameters import OwnStackLab
-from labkit.course.labs.own_stack import second_backend, stack_lab
-from labkit.course.labs.own_stack.read_comparison import ReadComparison
-from labkit.course.labs.own_stack.step_runs import QUERIES
-from labkit.course.labs.own_stack.turns_comparison import compare_reads
+from labkit.course.labs.own_stack import kill_plan, second_backend, stack_checks
+from labkit.course.labs.own_stack.read_comparison import ReadComparison, compare_reads
+from labkit.kit.measuring import notebook_runs
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 
 
 @pytest.fixture(scope="module")
 def stack():
-    with labkit.cluster(replicas=1, settings={"max_connections": "30"}) as cluster:
-        cluster.primary().sql("CREATE TABLE users AS SELECT generate_series(1, 100) AS id")
-        cluster.wait_for_catchup()
+    with start_servers(replicas=1) as cluster:
         yield cluster
 
 
-def test_pairs_alternate_with_one_move_each_and_a_fixed_order_is_named(request, stack, moves):
-    with serve_backend(stack.primary()) as moves.backend:
-        names = open_lab(request, stack, moves.backend, repeats=3)
-        stack_lab._check_repeatable(stack, names)  # no commands are needed
-        run_cell(FIRST_LOADS, names)
-        run_cell(LATER_LOADS, names)
-        assert "may be drift" in show_finding(names)
-        run_cell(PAIRS, names)
+@pytest.fixture
+def second(lab_4, stack):
+    """Yield a second backend, which reads from the primary."""
+    with serve_backend(stack.primary()) as backend:
+        lab_4.others.append(backend)
+        yield backend
+
+
+def tabulate(comparison):
+    return str(labkit.tables.side_by_side(comparison.runs_by_query["get-user"], paired=True))
+
+
+def test_pairs_alternate_with_one_move_each_and_a_fixed_order_is_named(lab_4, stack):
+    names = lab_4.start(ONE_QUERY, repeats=3)
+    stack_checks.check_moves_are_possible(stack, names)  # no commands are needed
+    run_loads(names)
+    assert "may be drift" in show_finding(names)
+    run_cell(PAIRS, names)
+    assert list_ids(lab_4.start()["runs"]) == list_ids(names["runs"])
     reads = compare_reads(names["runs"])
-    stored = names["lab"].open_comparison()
-    assert [run.id for run in stored.runs.values()] == [run.id for run in reads.runs.values()]
-    started = sorted((run.record.epoch.utc, name) for name, run in reads.runs.items() if "get-user" in name)
+    started = sorted((run.record.epoch.utc, name) for name, run in reads.runs.items())
     order = ["before 1", "after 1", "after 2", "before 2", "before 3", "after 3"]
     assert [name.removeprefix("get-user, ") for _, name in started] == order
-    assert moves.targets == ["replicas", "primary", "replicas"]
-    assert "both orders" in str(reads.tabulate())
-    assert "drift" not in reads.describe_throughput()
+    assert lab_4.moves == ["replicas", "primary", "replicas"]
+    assert "both orders" in tabulate(reads)
+    assert "drift" not in show_finding(names)
 
     first, second, third = reads.pairs
     in_fixed_order = ReadComparison([first, {"before": second["after"], "after": second["before"]}, third])
-    assert "steady drift looks like a change" in str(in_fixed_order.tabulate())
-    assert "steady drift" in in_fixed_order.describe_throughput()
+    assert "steady drift looks like a change" in tabulate(in_fixed_order)
+    assert "steady drift" in in_fixed_order.describe_method()
 
 
-def test_two_backends_give_the_finding_the_table_and_the_charts(request, stack, moves):
-    with serve_backend(stack.primary()) as moves.backend, serve_backend(stack.primary()) as second:
-        moves.others[get_port(second)] = second
-        names = open_lab(request, stack, moves.backend, before_url=second.url, duration_s=3)
-        lab, first_loads = names["lab"], open_lab(request, stack, moves.backend)
-        run_cell(FIRST_LOADS, first_loads)
-        names["runs"], moves.backend.delay_s = first_loads["runs"], 0.1
-        run_cell(LATER_LOADS, names)
-    lab.check_loads(names["runs"], "invalid", allow_overload=False)
+def test_two_backends_need_no_first_loads_and_give_the_finding_the_table_and_the_charts(lab_4, second):
+    names, earlier_runs = lab_4.start(before_url=second.url, duration_s=3), notebook_runs.list_finished_runs()
+    lab_4.backend.delay_s = 0.1
+    run_loads(names)
+    turns = names["runs"]["after"]
+    assert notebook_runs.list_finished_runs() == [*earlier_runs, *(run.path for run in turns)]  # the job's rows
+    assert {notebook_runs.SERIES_NAMES[run.label] for run in turns} == {"in turns"}
+
+    names, shown = lab_4.start(before_url=second.url), []  # a new kernel
+    assert list_ids(names["runs"]) == list_ids({"after": turns})
+    kill_plan.check_loads(names["runs"], "invalid", allow_overload=False)
     reads, finding = compare_reads(names["runs"]), show_finding(names)
-    table = labkit.tables.side_by_side(lab.pool_reads(names["runs"]), paired=True, brief=True)
-    assert list(table) == ["before", "after", "change"]
-    for query in QUERIES:
+    run_cell(COMPARISON, names | {"display": lambda *outputs: shown.extend(outputs)})
+    for query, table, figure in zip(("get-user", "search-users"), shown[1::3], shown[2::3], strict=True):
+        assert list(table) == ["before", "after", "change"]
         for label, metric in {"Throughput": "per second", "Latency": "p50, ms"}.items():
             change = table.loc[(query, "requests", metric), "change"].partition(" (")[0]
             assert f"for {query} ({change})" in reads.finding.lines[label]
-        titles = [ax.get_title() for ax in labkit.plots.side_by_side(reads.get_first_pair(query), "throughput").axes]
-        assert [title.removeprefix(f"{query}, ") for title in titles] == ["before", "after"]
+        assert [axes.get_title().removeprefix(f"{query}, ") for axes in figure.axes[:2]] == ["before", "after"]
     assert "got slower" in finding
     assert "took turns" in finding
     assert not re.search("drift|other conditions|served get-user", finding)
-    assert reads.tabulate_scans().to_dict() == {"before": {"pg1": 100, "pg2": 0}, "after": {"pg1": 0, "pg2": 100}}
+    assert reads.tabulate_scans().to_numpy().tolist() == [[1, 0, 0, 1]] * 2
 
 
-def test_second_backend_that_follows_the_move_stops_the_lab_or_is_named(request, stack, moves):
-    with serve_backend(stack.primary()) as moves.backend, serve_backend(stack.replicas()[0]) as second:
-        moves.others[get_port(second)] = second
-        names = open_lab(request, stack, moves.backend, before_url=second.url)
+def test_lone_primary_gets_first_loads_despite_before_url(lab_4, second):
+    names = lab_4.start(before_url=second.url)
+    with start_servers(replicas=0) as names["stack"]:
         run_cell(FIRST_LOADS, names)
-        with pytest.raises(labkit.ClusterError, match=r"(?s)get-user: replicas.*before_url"):
-            run_cell(LATER_LOADS, names)
-        names["check_reads"] = False
-        run_cell(LATER_LOADS, names)
+    assert [len(run.record.nodes) for run in names["runs"]["before"]] == [1, 1]
+
+
+def test_second_backend_that_follows_the_move_stops_the_lab_or_is_named(lab_4, second, stack):
+    second.node, names = stack.replicas()[0], lab_4.start(before_url=second.url)
+    run_cell(LATER_LOADS, names)
+    with pytest.raises(labkit.ClusterError, match=rf"(?s)get-user: replicas.*{second.url} read from the primary"):
+        run_cell(TURNS, names)
+    names["check_reads"] = False
+    run_cell(TURNS, names)
     finding = show_finding(names)
-    assert "the replicas served get-user for the backend from before the move" in finding
+    assert "the replicas served get-user before the move" in finding
     assert "do not show that the reads moved" in finding
     assert "The replicas" not in finding
 
 
-@pytest.mark.parametrize(("pool_size", "fits"), [(8, True), (18, False)])
-def test_pools_that_exceed_max_connections_only_together_stop_the_lab(stack, pool_size, fits):
-    with contextlib.ExitStack() as running:
-        backends = [running.enter_context(serve_backend(stack.primary(), 0.2, pool_size)) for _ in range(2)]
-        first, second = (Api(backend.url).define_reads()[0] for backend in backends)
-        second_backend.check_connection_limit(stack, [first], 100)
-        refusal = pytest.raises(labkit.ClusterError, match="max_connections is 30")
-        with contextlib.nullcontext() if fits else refusal:
-            second_backend.check_connection_limit(stack, [first, second], 100)
+def test_before_url_must_not_be_the_first_backend(lab_4):
+    with pytest.raises(labkit.BadInput, match="address is that of the first"):
+        lab_4.start(before_url=f"{lab_4.backend.url}/")
 
 
 @pytest.mark.quick
@@ -166,13 +174,6 @@ def test_service_that_cannot_be_copied_gets_the_reason_and_repeats(image, addres
 
 
 @pytest.mark.quick
-def test_removal_names_no_command_without_docker(monkeypatch, tmp_path):
-    monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/absent.sock")
-    for url in ("http://127.0.0.1:8081", "http://127.0.0.1:port"):
-        assert "docker" not in second_backend.describe_removal(url)
-
-
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("override", "profiles"),
     [
@@ -192,7 +193,7 @@ def test_only_the_profile_of_a_dependency_is_needed(tmp_path, override, profiles
 
 
 @needs("docker")
-def test_printed_commands_start_and_remove_a_second_backend(tmp_path, monkeypatch):
+def test_printed_commands_start_and_remove_a_second_backend(tmp_path, monkeypatch, start_lab_4):
     def depend_on_profile(services):
         services["db-slave1"]["profiles"] = ["replicas"]
         services["backend"]["depends_on"] = ["db-slave1"]
@@ -202,22 +203,20 @@ def test_printed_commands_start_and_remove_a_second_backend(tmp_path, monkeypatc
     layout = dataclasses.replace(AWKWARD, replicas=("db-slave1",), decoys=False)
     with running(layout, tmp_path / "my stack", backend=True, edit=depend_on_profile) as project:
         shell = functools.partial(subprocess.run, shell=True, cwd=project.folder, check=True, timeout=120)
-        stack, names = labkit.compose(project.name), {"repeats": 1, "move_reads": "", "move_reads_back": ""}
-        api = labkit.StackLab(project.name, None, "both", allow_undo=False, example="").find_backend(stack, names)
-        advice = second_backend.describe_start(stack, api.url)
+        stack = labkit.compose(project.name)
+        url = labkit.find_backend(stack).url
+        advice = second_backend.describe_start(stack, url)
         (start,) = re.findall(r"(?m)^ +(docker .*)", advice)
         (before_url,) = re.findall(r'before_url = "(.*?)"', advice)
         assert int(before_url.rpartition(":")[2]) < 32768  # below the ports that Docker assigns
         assert re.findall(r"--profile \S+| -T ", start) == ["--profile replicas", " -T "]
         shell(f"env -u COMPOSE_PROFILES {start}")
-        stack = labkit.compose(project.name)
-        lab = labkit.StackLab(project.name, None, "both", allow_undo=False, example="", before_url=before_url)
-        assert lab.find_backend(stack, names).url == api.url
-        assert list(stack.containers) == ["backend"]
-        assert "docker" not in second_backend.describe_removal(api.url)
-        (remove,) = re.findall(r"(?m)^ +(docker .*)", second_backend.describe_removal(before_url))
+        names = start_lab_4(project=project.name, before_url=before_url)
+        run_cell("labkit.find_backend(", names)
+        run_cell("reads = [", names)
+        assert names["backend"].url == url
+        assert {request.api.origin.url for request in names["unmoved"]} == {before_url}
+        assert list(names["stack"].containers) == ["backend"]
+        (remove,) = re.findall("`(docker rm .*)`", advice)
         shell(remove)
-        assert "docker" not in second_backend.describe_removal(before_url)
-        same = labkit.StackLab(project.name, None, "both", allow_undo=False, example="", before_url=f"{api.url}/")
-        with pytest.raises(labkit.BadInput, match="before_url"):
-            same.find_backend(stack, names)
+        assert "backend-before" not in project.compose("ps", "--all")

@@ -6,23 +6,21 @@ import subprocess
 
 import pytest
 from fixtures.compose_stacks import READY_S, UNPUBLISHED, running
+from fixtures.lab_4_cells import run_cell
 from fixtures.optional_programs import needs
 
 import labkit
-from labkit.course.labs.own_stack import failed_over_stack
-from labkit.kit.backend.read_check import find_serving_nodes
+from labkit.course.labs.own_stack import stack_checks
 from labkit.errors import Declined
 
 pytestmark = [needs("docker"), pytest.mark.long, pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(600)]
 
 
-def test_lab_starts_after_the_steps_of_its_first_refusal(tmp_path, monkeypatch):
+def test_lab_starts_after_the_steps_of_its_first_refusal(tmp_path, monkeypatch, start_lab_4):
     def start_lab(**parameters):
-        stack, lab = (
-            labkit.compose(project.name),
-            labkit.StackLab(project.name, None, "both", allow_undo=False, example=""),
-        )
-        return stack, lab.find_backend(stack, {"repeats": 1} | parameters)
+        names = start_lab_4(project=project.name, **parameters)
+        run_cell("labkit.find_backend(", names)
+        return names["stack"], names["backend"]
 
     def read_refusal(**parameters):
         with pytest.raises(Declined, match="a failover has replaced pgmaster") as raised:
@@ -34,13 +32,14 @@ def test_lab_starts_after_the_steps_of_its_first_refusal(tmp_path, monkeypatch):
         failed_over = labkit.compose(project.name)
         failed_over.primary().kill()
         failed_over.failover(accept_data_loss=True)
-        refusal = read_refusal(repeats=3, move_reads="", move_reads_back="")  # which lacks a replica too
+        refusal = read_refusal(repeats=3)  # which lacks a replica too
         assert re.search(r"discards everything.*`stack.undo_failover\(discard_writes=True\)`.*rebuild", refusal)
 
         project.compose("start", "pgmaster")  # as `docker compose up -d` does
-        monkeypatch.setattr(failed_over_stack, "is_unattended_notebook", lambda: True)
+        monkeypatch.setattr(stack_checks, "is_unattended_notebook", lambda: True)
         (command,) = re.findall("run `(.*?)`", read_refusal())
         subprocess.run(command, shell=True, check=True, timeout=2 * READY_S)
-        stack, api = start_lab(move_reads_back=f"docker restart -t 0 {project.container('backend')}")
+        restart = f"docker restart -t 0 {project.container('backend')}"
+        stack, backend = start_lab(move_reads=":", move_reads_back=restart)
         assert stack.primary().name == "pgmaster"
-        assert list(find_serving_nodes(stack, api.define_reads()[:1]).served_by) == ["primary"]
+        assert list(labkit.check_reads(stack, [backend.get_user]).served_by) == ["primary"]

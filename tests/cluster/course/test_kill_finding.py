@@ -14,7 +14,9 @@ import labkit
 from labkit.course.labs import kill_finding
 from labkit.course.labs.control_experiment import ControlExperiment
 from labkit.course.labs.lab_job import LabJob
+from labkit.course.labs.lab_parameters import FailoverLab
 from labkit.course.labs.own_stack.kill_chart import plot_acknowledged_writes
+from labkit.course.labs.own_stack.kill_plan import order_replicas
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 
@@ -36,7 +38,7 @@ def test_quorum_commits_until_the_last_replica_of_a_cascade_is_disconnected():
     with labkit.cluster(replicas=2) as cluster:
         upstream, cascaded = cluster.replicas()
         cascaded.repoint(upstream)
-        replicas = labkit.StackLab.order_replicas(cluster)
+        replicas = order_replicas(cluster)
         assert replicas == [cascaded, upstream]
         assert kill_finding.judge_isolated_commits(kill_after_disconnections(cluster, replicas), "ANY 1") == "stopped"
 
@@ -121,6 +123,7 @@ def test_finding_skips_empty_details(capsys):
         (replica,) = cluster.replicas()
         run = kill_after_disconnections(cluster, [replica])
         replica.sql("SELECT pg_promote()")
-        job, audit = LabJob(("embedded", cluster.name), "never"), labkit.audit(run, on=replica)
+        job = LabJob(("embedded", cluster.name), FailoverLab(), {})
+        audit = labkit.audit(run, on=replica)
         job.show_losses(run, audit, ControlExperiment("async"), ["First.", None, "", "Second."])
     assert "First. Second." in capsys.readouterr().out

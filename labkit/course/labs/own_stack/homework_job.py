@@ -48,7 +48,8 @@ _RUN_ON_HOST = (
 class HomeworkJob(StackJob):
     """One execution of lab 4; from `labkit.start_lab`. A *step* is "before" or "after" the move of the reads."""
 
-    _why_no_quota = ""
+    _why_no_first_quota = ""  # With `before_url`, no run can store this until the turns have run.
+    _checked_step = ""  # the step of the last recorded loads, unless the reads have moved since
 
     def open_runs(self) -> tuple[dict[str, list[Run]], dict[str, Run], dict[str, Run]]:
         """Open this project's newest stored runs: the read loads, the loads with a CPU quota, and the kills.
@@ -85,9 +86,13 @@ class HomeworkJob(StackJob):
     def move_reads(self, stack: ComposeCluster, step: str, pair: int = 1) -> None:
         """Move the reads to the nodes of a step: run `move_reads` or `move_reads_back`, or else wait for you.
 
-        The first loads do not wait. The first move to the replicas raises ClusterError unless there are replicas, and
-        all of them stream, and RunNotFound if the first loads are missing. Raises BadInput if the command fails.
+        The first loads do not wait, and a later pair moves nothing if the last loads were of the same step. The first
+        move to the replicas raises ClusterError unless there are replicas, and all of them stream, and RunNotFound if
+        the first loads are missing. Raises BadInput if the command fails.
         """
+        checked_step, self._checked_step = self._checked_step, ""  # If the next check fails, a rerun moves the reads.
+        if pair > 1 and step == checked_step:
+            return
         p, target = self.parameters, READ_TARGETS[step]
         parameter = "move_reads" if step == "after" else "move_reads_back"
         if (step, pair) == ("after", 1):
@@ -166,10 +171,11 @@ class HomeworkJob(StackJob):
             if checks is not None:
                 step_runs.store_load_facts(run, step_runs.collect_facts(loads, checks, table))
         if checks is not None:
+            self._checked_step = step
             for run in loads:
                 failed_requests.check_requests(run)
             if overload := failed_requests.find_overload(step_runs.group_by_query(loads)):
-                print_notice(f"Warning: {overload.reason}.")
+                print_notice(f"Warning: {overload.reason}. Try vus = {overload.users}, and run all cells again.")
         return runs
 
     def _label(self, step: str, pair: int = 1) -> str:
@@ -189,16 +195,17 @@ class HomeworkJob(StackJob):
         if not self._wants_quota():
             return {}
         earlier = step_runs.select_quota_runs(limited, runs).get("before")
+        plan, reason = {}, self._why_no_first_quota if step == "after" else ""
+        if step == "before" or (earlier and not reason):
+            try:
+                plan = quota_loads.plan_load(stack, reads, users, self.parameters["duration_s"], step, earlier)
+            except LabkitError as error:
+                reason = f"There is no load with a CPU quota {step} the move: {mask_text(error.reason)}."
+                print_notice(reason, in_hand_in=True)
         if step == "before":
-            self._why_no_quota = ""
-        elif self._why_no_quota or not earlier:
-            return {}
-        try:
-            return quota_loads.plan_load(stack, reads, users, self.parameters["duration_s"], step, earlier)
-        except LabkitError as error:
-            self._why_no_quota = f"There is no load with a CPU quota {step} the move: {mask_text(error.reason)}."
-            print_notice(self._why_no_quota, in_hand_in=True)
-            return {}
+            self._why_no_first_quota = reason
+        step_runs.store_why_no_quota(runs.get(step, ()), reason)
+        return plan
 
     def _wants_quota(self) -> bool:
         return self._is_example or bool(self.parameters["allow_quota"])
@@ -233,7 +240,8 @@ class HomeworkJob(StackJob):
             return {}
         stack_checks.check_streaming(stack)
         stack_checks.check_failover(stack, mode)
-        if not (plan := kill_plan.plan_kill(stack, mode, p, is_example=self._is_example)):
+        is_example = self._is_example and stack.name == self._project  # A student may have assigned another stack.
+        if not (plan := kill_plan.plan_kill(stack, mode, p, is_example=is_example)):
             return {}
         if p["move_reads_back"]:  # A registration may read from a replica, and a kill may have ended the backend.
             _run_command("move_reads_back", p["move_reads_back"])
@@ -252,10 +260,12 @@ class HomeworkJob(StackJob):
     def show_finding(self, runs: Reads, limited: RunsByName, kills: RunsByName) -> None:
         """Display the finding, and a chart of the reads, with those under a CPU quota."""
         reads, with_quota = compare_reads(runs), self._select_quota_pair(runs, limited)
-        missing = "A load with a CPU quota was not run, or was interrupted." if self._wants_quota() else ""
+        why_no_quota = step_runs.read_why_no_quota(runs)
+        if not why_no_quota and self._wants_quota():
+            why_no_quota = "A load with a CPU quota was not run, or was interrupted."
         modes = kill_plan.list_modes(self.parameters["mode"])
         warn_if_outdated()
-        display_outputs(stack_finding.build_finding(reads, with_quota, kills, modes, self._why_no_quota or missing))
+        display_outputs(stack_finding.build_finding(reads, with_quota, kills, modes, why_no_quota))
 
     def _select_quota_pair(self, runs: Reads, limited: RunsByName) -> dict[str, Run]:
         pair = step_runs.select_quota_runs(limited, runs)

@@ -11,12 +11,13 @@ from labkit._internal.number_formatting import format_quantity, join_with_and
 from labkit.course.labs import kill_finding
 from labkit.course.labs.own_stack import loss_report
 from labkit.course.labs.own_stack.kill_chart import plot_acknowledged_writes
-from labkit.course.labs.own_stack.step_runs import RunsByName
+from labkit.course.labs.own_stack.step_runs import RunsByName, get_primary_name, get_start
 from labkit.results.schema.events import UserOperation
 from labkit.results.store import Run
 
 Evidence = tuple[pd.DataFrame, pd.DataFrame, str]
 """pg_stat_replication before a kill, the WAL positions after it, and the failover as Markdown, or "" without one."""
+_LOST_COMMITS_NOTE = "A failover's count of lost commits includes unacknowledged ones; the audit's does not."
 
 
 def show_kills(kills: RunsByName, evidence: Mapping[str, Evidence], modes: Sequence[str]) -> None:
@@ -31,12 +32,22 @@ def show_kills(kills: RunsByName, evidence: Mapping[str, Evidence], modes: Seque
             display(Markdown("### `pg_stat_replication` in this mode"), replication)
             display(Markdown("### WAL positions after `docker kill` of the primary"), positions.rename_axis("replica"))
             if failover:
-                display(Markdown(f"### Failover\n\n{failover}"))
+                note = _LOST_COMMITS_NOTE if mode == "async" else ""
+                display(Markdown(f"### Failover\n\n{failover}\n\n{note}".rstrip()))
         heading = f"### Result with {format_quantity(run.parameter('vus', int), 'writer')}"
         fault = _describe_disconnections(run) if number == 0 else ""  # both modes get the same fault
         display(Markdown(f"{heading}\n\n{fault}".rstrip()), plot_acknowledged_writes(run, mode))
-        display(Markdown(loss_report.describe_audit(run, mode)))
+        display(Markdown(f"{loss_report.describe_audit(run, mode)} {_describe_undo(run, kills)}".rstrip()))
     display(Markdown("## Acknowledged and lost rows"), loss_report.tabulate_losses(kills, modes))
+
+
+def _describe_undo(run: Run, kills: RunsByName) -> str:
+    """Explain why a later experiment had the same primary despite this one's failover; otherwise return ""."""
+    primary = get_primary_name(run)
+    later_primaries = [get_primary_name(other) for other in kills.values() if get_start(other) > get_start(run)]
+    if primary in later_primaries and "promoted node" in loss_report.list_audited_roles(run):
+        return f"This failover was then undone, so {primary} was the primary again."
+    return ""
 
 
 def _describe_mode(run: Run, mode: str) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import pandas as pd
 
@@ -17,12 +16,16 @@ from labkit.results.store import Run
 _NO_COMMIT_AT_RISK = (
     "With {modes}, no commit was seen at risk (waiting in `SyncRep`) before the kill, so losing no row proves nothing."
 )
-NO_LOSS_WARNING = "**Warning: the homework needs an experiment that loses rows.**"
+_NO_LOSS_WARNING = "**Warning: the homework needs an experiment that loses rows.**"
 
 
-def find_leading_audit(run: Run) -> dict[Any, Any] | None:
-    """Return the row of `run.audits()` that counts; None if no audit is valid."""
-    return next(iter(run.audits().query("leading").to_dict("records")), None)
+def find_leading_audit(run: Run) -> stored_audits.StoredAudit | None:
+    """Return the audit of a run that counts; None if none is valid."""
+    return stored_audits.find_leading_audit(stored_audits.read_audits(run.path))
+
+
+def list_audited_roles(run: Run) -> set[str]:
+    return {each.role for each in stored_audits.read_audits(run.path)}
 
 
 def select_audited(kills: Mapping[str, Run], modes: Sequence[str]) -> dict[str, Run]:
@@ -35,9 +38,9 @@ def describe_audit(run: Run, mode: str) -> str:
     """Describe a kill's leading audit, and what became of the rows if the old primary was restarted."""
     if (leading := find_leading_audit(run)) is None:
         return " ".join(["No result: the last kill has no valid audit.", *run.audits()["text"]])
-    sentences = [leading["text"]]
-    if mode == "async" and not leading["lost"]:
-        sentences.append(NO_LOSS_WARNING)
+    sentences = [leading.describe()]
+    if mode == "async" and not leading.lost:
+        sentences.append(_NO_LOSS_WARNING)
     elif _ended_without_promotion(run):
         sentences.append("The old primary was restarted, so its rows came back; a promotion would have lost them.")
     return " ".join(sentences)
@@ -48,8 +51,7 @@ def tabulate_losses(kills: Mapping[str, Run], modes: Sequence[str]) -> pd.DataFr
     rows = {mode: ["no result"] * 4 for mode in (*modes, *kills)}
     for mode, run in kills.items():
         if audit := find_leading_audit(run):
-            time = f"{audit['time']:%Y-%m-%d %H:%M} UTC"
-            rows[mode] = [f"{audit['acknowledged']:,}", f"{audit['lost']:,}", audit["node"], time]
+            rows[mode] = [f"{audit.acknowledged:,}", f"{audit.lost:,}", audit.node, f"{audit.time:%Y-%m-%d %H:%M %Z}"]
     return pd.DataFrame(rows, index=["acknowledged", "lost", "audited node", "time"]).T.rename_axis("mode")
 
 
@@ -95,10 +97,10 @@ def _describe_causes(kills: Mapping[str, Run]) -> list[str]:
 def _describe_loss(run: Run, mode: str, *, is_separate: bool) -> str:
     result = find_leading_audit(run)
     assert result is not None
-    clause = f"{result['lost']:,} of {result['acknowledged']:,} acknowledged rows with {kill_finding.name_mode(mode)}"
+    clause = f"{result.lost:,} of {result.acknowledged:,} acknowledged rows with {kill_finding.name_mode(mode)}"
     if _ended_without_promotion(run):
         clause += " (on the freshest replica, without a promotion)"
-    return clause + (f" in a separate run on {result['time']:%Y-%m-%d}" if is_separate else "")
+    return clause + (f" in a separate run on {result.time:%Y-%m-%d}" if is_separate else "")
 
 
 def _explain_missing_result(run: Run | None, mode: str) -> str:
@@ -140,10 +142,10 @@ def _has_lost_rows(run: Run) -> bool:
 
 
 def _has_skipped_wait(run: Run) -> bool:
-    leading = stored_audits.find_leading_audit(stored_audits.read_audits(run.path))
+    leading = find_leading_audit(run)
     return leading is not None and leading.skipped_wait
 
 
 def _ended_without_promotion(run: Run) -> bool:
-    roles = {each.role for each in stored_audits.read_audits(run.path)}
+    roles = list_audited_roles(run)
     return "freshest replica" in roles and "promoted node" not in roles

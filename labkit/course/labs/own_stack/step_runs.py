@@ -36,7 +36,7 @@ _GET_LOADS = (
     make_text_remedy("run their cell"),
     make_text_remedy("if they had finished earlier, run `runs, limited, kills = job.open_runs()`"),
 )
-_FACTS_FIELD, _STEP_FIELD = "lab_4", "lab_4_step"
+_FACTS_FIELD, _STEP_FIELD, _WHY_NO_QUOTA = "lab_4", "lab_4_step", "why_no_quota"
 
 
 def name_step(step: str, pair: int = 1) -> str:
@@ -99,6 +99,19 @@ def get_load_facts(run: Run, step: str = "after") -> Mapping[str, Any]:
     """
     facts = dict((run.record.model_extra or {}).get(_FACTS_FIELD, {}))
     return facts | facts.get(SECOND_BACKEND, {}) if step == "before" else facts
+
+
+def store_why_no_quota(loads: Sequence[Run], reason: str) -> None:
+    """Add to a step's loads, if it has any, why the lab has no pair with a CPU quota, so that a new kernel knows."""
+    if loads:
+        first = read_run(loads[0].path)  # The notebook's own Run may lack fields that were stored since.
+        store_load_facts(first, {**get_load_facts(first), _WHY_NO_QUOTA: reason})
+
+
+def read_why_no_quota(reads: Reads) -> str:
+    """Return the first reason that `store_why_no_quota` has stored; "" if there is none."""
+    firsts = [read_run(reads[step][0].path) for step in READ_TARGETS if step in reads]
+    return next(filter(None, (get_load_facts(run).get(_WHY_NO_QUOTA) for run in firsts)), "")
 
 
 def took_turns(reads: Reads) -> bool:
