@@ -18,8 +18,10 @@ from generate.markdown import format_heading_link
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.containers import ServiceContainer
 from labkit.course.labs.control_experiment import ControlExperiment
+from labkit.course.labs.index_job import IndexJob
 from labkit.course.labs.lab_job import LabJob
 from labkit.course.labs.own_stack.homework_job import HomeworkJob
+from labkit.course.labs.own_stack.stack_job import StackJob
 from labkit.kit.http_api import ApiRequest, ApiResponse, HttpApi
 
 
@@ -65,6 +67,7 @@ CLASSES = (
     DocumentedClass(LabJob, "job"),
     DocumentedClass(ControlExperiment, "control_kill", ("mode_by_hand", "runs")),
     DocumentedClass(HomeworkJob, "job", ("parameters", "show_conditions")),
+    DocumentedClass(IndexJob, "job", set(dir(StackJob))),
     DocumentedClass(labkit.Answer, "answer", set(dir(labkit.Answer)) - {"heading"}),
 )
 _PROPERTY_TYPES = (property, functools.cached_property)

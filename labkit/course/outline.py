@@ -35,6 +35,7 @@ LABS = (
     "3_your_own_experiment.ipynb",
     "4_your_own_stack.ipynb",
     "5_build_it_by_hand.ipynb",
+    "6_search_index.ipynb",
 )
 
 

@@ -29,7 +29,7 @@ def test_lab_passes_the_newest_supported_revision(number):
     assert revision == max(LAB_PARAMETERS[number].supported_revisions)
 
 
-@pytest.mark.parametrize("number", LAB_PARAMETERS)
+@pytest.mark.parametrize("number", find_saved_labs())
 def test_revision_is_raised_once_if_the_parameters_differ_from_the_last_release(number):
     last_revision, last_names = read_lab(find_saved_labs()[number])
     revision, names = read_lab(outline.list_lab_notebooks()[number - 1])

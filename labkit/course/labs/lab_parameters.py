@@ -1,4 +1,4 @@
-"""The parameters of the five labs, and the checks that run before a lab starts a server.
+"""The parameters of the six labs, and the checks that run before a lab starts a server.
 
 A lab's cells use its variables directly, so these classes only refuse values with which a later cell would fail.
 """
@@ -26,7 +26,12 @@ from labkit.errors import BadInput, LabkitError
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.backend.capacity import MAX_AUTO_USERS
-from labkit.kit.backend.discovery.backend_api import API_PARAMETERS, DEFAULT_URL, find_parameter_problems
+from labkit.kit.backend.discovery.backend_api import (
+    API_PARAMETERS,
+    DEFAULT_URL,
+    REGISTRATION_PARAMETERS,
+    find_parameter_problems,
+)
 from labkit.kit.http_api import http
 from labkit.kit.parameters import notebook_parameters
 from labkit.kit.parameters.base import AUTO, FailIf, Parameters, param, param_with_new_default
@@ -34,7 +39,7 @@ from labkit.kit.parameters.base import AUTO, FailIf, Parameters, param, param_wi
 _LAB_1_REPLICAS = 2
 _GET_CURRENT_LAB = (
     "rename this notebook, run `labkit lab . --copy-only` in the folder that contains my_notebooks/, "
-    "and move your answers into the new copy"
+    "and move your parameters and answers into the new copy"
 )
 
 
@@ -256,6 +261,7 @@ class OwnExperimentLab(_LabThatKills):
 
 
 _URL_ADVICE = f"expected an address without a query, such as {DEFAULT_URL}"
+_LIST_ADVICE = "pass one with papermill -y or -f, because -p passes text"
 _STACK_MODES = ("both", "ANY 1", "FIRST 1", "async", "keep")
 _SECOND_BACKEND_LABEL = "second backend, for a comparison in turns"
 
@@ -374,8 +380,44 @@ class ByHandLab(LabParameters):
         return problems
 
 
+class IndexLab(ComposeLab):
+    unchecked = tuple(name for name in ComposeLab.unchecked if name not in REGISTRATION_PARAMETERS)
+    report_labels: ClassVar = {
+        "duration_s": "measured seconds per load",
+        "timeout_s": "seconds after which a request times out",
+    }
+
+    cluster_name: str = "lab-6-example"
+    create_index: str = ""
+    drop_index: str = ""
+    plan_values: Any = None
+    user_counts: Any = param([1, 10, 100, 1000], "the virtual users of each pair of loads")
+    duration_s: float = _load_option("duration_s", 20)
+    timeout_s: float = _load_option("timeout_s", 30)
+
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
+        if self.project and not self.create_index.strip():
+            example = "CREATE INDEX users_names ON users (last_name text_pattern_ops, first_name text_pattern_ops)"
+            problems.append(f'create_index: give the SQL that creates your index, such as "{example}"')
+        if self.project and not self.drop_index.strip():
+            example = "DROP INDEX IF EXISTS users_names"
+            problems.append(f'drop_index: give the SQL that removes it before the first loads, such as "{example}"')
+        if not _are_user_counts(self.user_counts):
+            problems.append(f"user_counts: expected a list of different whole numbers from 1; {_LIST_ADVICE}")
+        if not isinstance(self.plan_values, list | tuple | None):
+            problems.append(f"plan_values: expected a list, or None; {_LIST_ADVICE}")
+        return problems
+
+
+def _are_user_counts(counts: object) -> bool:
+    if not isinstance(counts, list | tuple) or not all(type(count) is int and count > 0 for count in counts):
+        return False
+    return 0 < len(counts) == len(set(counts))
+
+
 LAB_PARAMETERS: Mapping[int, type[LabParameters]] = dict(
-    enumerate((ReadReplicasLab, FailoverLab, OwnExperimentLab, OwnStackLab, ByHandLab), start=1)
+    enumerate((ReadReplicasLab, FailoverLab, OwnExperimentLab, OwnStackLab, ByHandLab, IndexLab), start=1)
 )
 
 

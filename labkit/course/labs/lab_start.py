@@ -12,7 +12,7 @@ from labkit._internal.lab_scrolling import follow_running_lab
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.course.labs.base_job import BaseJob
 from labkit.course.labs.lab_job import LabJob
-from labkit.course.labs.lab_parameters import LAB_PARAMETERS, OwnStackLab
+from labkit.course.labs.lab_parameters import LAB_PARAMETERS, IndexLab, OwnStackLab
 from labkit.course.labs.lab_reservation import (
     FINISHED_WITHOUT_SERVERS,
     RESERVATIONS,
@@ -24,6 +24,7 @@ from labkit.course.provenance import kernel_page
 from labkit.errors import BadInput
 
 if TYPE_CHECKING:
+    from labkit.course.labs.index_job import IndexJob
     from labkit.course.labs.own_stack.homework_job import HomeworkJob
 
 _FILE_BACKENDS = ("agg", "cairo", "pdf", "pgf", "ps", "svg", "template")
@@ -31,6 +32,8 @@ _FILE_BACKENDS = ("agg", "cairo", "pdf", "pgf", "ps", "svg", "template")
 
 @overload
 def start_lab(number: Literal[4], *, revision: int | None = None) -> HomeworkJob: ...
+@overload
+def start_lab(number: Literal[6], *, revision: int | None = None) -> IndexJob: ...
 @overload
 def start_lab(number: Literal[1, 2, 3, 5], *, revision: int | None = None) -> LabJob: ...
 def start_lab(number: int, *, revision: int | None = None) -> BaseJob:
@@ -69,6 +72,10 @@ def start_lab(number: int, *, revision: int | None = None) -> BaseJob:
         from labkit.course.labs.own_stack.homework_job import HomeworkJob  # imported late: it needs the package docker
 
         return HomeworkJob(key, p, namespace)
+    if isinstance(p, IndexLab):
+        from labkit.course.labs.index_job import IndexJob  # likewise
+
+        return IndexJob(key, p, namespace)
     return LabJob(key, p, namespace)
 
 

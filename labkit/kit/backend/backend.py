@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,9 +14,10 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
 from labkit.clusters.providers.compose.cluster import ComposeCluster
-from labkit.errors import BadInput
-from labkit.kit.backend import failed_requests, waiting
+from labkit.errors import BadInput, ClusterError
+from labkit.kit.backend import failed_requests, statements, waiting
 from labkit.kit.backend.discovery.api_discovery import find_api
 from labkit.kit.backend.discovery.backend_api import BackendApi, describe_request, find_parameter_problems
 from labkit.kit.backend.discovery.user_table import find_user_table
@@ -27,7 +29,12 @@ _INDEXES = "SELECT pg_get_indexdef(indexrelid) FROM pg_index WHERE indrelid = %s
 
 
 def find_backend(
-    stack: ComposeCluster, *, deadline_s: float = 0, other_urls: Sequence[str] = (), **parameters: Any
+    stack: ComposeCluster,
+    *,
+    register: bool = True,
+    deadline_s: float = 0,
+    other_urls: Sequence[str] = (),
+    **parameters: Any,
 ) -> Backend:
     """Find the backend of a social network in a Compose project, and its get-user, search and registration.
 
@@ -39,6 +46,8 @@ def find_backend(
 
     Args:
         stack: from `labkit.compose`.
+        register: False finds only the reads. It registers nobody, and logs in only if the reads need that, as an
+            existing user.
         deadline_s: how long to wait for a backend that is still starting.
         other_urls: addresses to try if no service of the project is the backend.
         parameters: what you know, such as `url`, `search_path` or `token_header`; see docs/lab_4_parameters.md.
@@ -50,7 +59,7 @@ def find_backend(
         problems.append("stack: expected the result of `labkit.compose`; describe another API with `labkit.http`")
     if problems:
         raise BadInput(problems)
-    found = find_api(stack, parameters, deadline_s, earlier_urls=other_urls)
+    found = find_api(stack, parameters, deadline_s, earlier_urls=other_urls, may_register=register)
     print_notice(str(found))
     return Backend(stack, found)
 
@@ -60,7 +69,7 @@ class Backend:
 
     Attributes:
         url: the backend's address.
-        get_user, search, register: the requests, named get-user, search-users and register.
+        get_user, search: the reads, named get-user and search-users.
         api: the logged-in `labkit.http`, for more requests such as `backend.api.get("/friends/{id}", backend.users)`.
         users: the sampled rows that fill `{id}`, `{first}` and `{last}`.
         table, key_column: where `labkit.audit` finds the rows of `register`.
@@ -75,7 +84,13 @@ class Backend:
         self.api = parameters.log_in()
         self.get_user = parameters.define_get_user(self.api)
         self.search = parameters.define_search(self.api, self.users)
-        self.register = parameters.define_registration(self.api)
+
+    @functools.cached_property
+    def register(self) -> ApiRequest:
+        """The request that registers a user. Raises BadInput if the backend was found with `register=False`."""
+        if not self._parameters.may_register:
+            raise BadInput("the registration is unknown; call `labkit.find_backend` without register=False")
+        return self._parameters.define_registration(self.api)
 
     def __repr__(self) -> str:
         return f"<Backend at {self.api.origin.url}, table {self.table}>"
@@ -101,7 +116,59 @@ class Backend:
         with stack.primary().session() as connection:
             table = find_user_table(connection, self.table).name
             (rows,) = sql.fetch_row(connection, f"SELECT count(*) FROM {table}")
-            return {"rows": rows, "indexes": [index for (index,) in connection.execute(_INDEXES, [table])]}
+        return {"rows": rows, "indexes": self._list_indexes(stack.primary())}
+
+    def _list_indexes(self, node: Node) -> list[str]:
+        with node.session() as connection:
+            table = find_user_table(connection, self.table).name
+            return [index for (index,) in connection.execute(_INDEXES, [table])]
+
+    def wait_until_idle(self, stack: Cluster, deadline_s: float = 600) -> None:
+        """Wait until no node has had an active statement for a second, and the backend serves the search again.
+
+        After a load with timeouts, a backend may go on serving the abandoned requests, which would slow the next load.
+        Raises WaitTimeout if the nodes stay busy for `deadline_s`, and BadInput if the search then fails.
+        """
+        statements.wait_for_idle_nodes(stack, deadline_s)
+        waiting.wait_for_backend([self.search])
+
+    def reset_connections(self, stack: Cluster) -> None:
+        """End the backend's idle sessions with pg_terminate_backend, and wait until it serves the search again.
+
+        Call this after CREATE INDEX. A session whose prepared statement has switched to a generic plan keeps to generic
+        plans, which cannot use a B-tree index for `LIKE $1`. The backend's sessions are those with the role, address
+        and application_name of one that is busy during the search. Raises BadInput if the backend does not reconnect.
+        """
+        waiting.wait_for_backend([self.search])
+        statements.end_pooled_sessions(stack, self.search)
+        waiting.wait_for_backend([self.search])
+
+    def observe_statement(self, stack: Cluster, request: ApiRequest) -> str:
+        """Send a read for two seconds, and return the statement on `table` that pg_stat_activity showed most often.
+
+        Raises BadInput if there was none, or if `track_activity_query_size` has truncated it.
+        """
+        waiting.wait_for_backend(waiting.list_reads(request))
+        return statements.observe_statement(stack, request, self.table)
+
+    def explain(self, stack: Cluster, statement: str, values: Sequence[Any] | None = None) -> str:
+        """Run EXPLAIN ANALYZE on the primary, in a read-only transaction, and return a statement's custom plan as text.
+
+            print(backend.explain(stack, backend.observe_statement(stack, backend.search)))
+
+        `values` are those of `$1`, `$2` and so on, such as `["{first}%", "{last}%", 50]`; the first row of `users`
+        fills the placeholders. By default, a parameter that is compared with a name gets that name, and for LIKE a
+        trailing `%` if the statement has none. The first line shows the values.
+
+        Raises BadInput if a value is missing or the server rejects the statement, and ClusterError if a running replica
+        has other indexes on `table` than the primary.
+        """
+        primary = stack.primary()
+        for replica in stack.replicas():
+            if self._list_indexes(replica) != self._list_indexes(primary):
+                reason = f"the indexes of {self.table} differ from the primary's; check that this replica streams"
+                raise ClusterError(reason, node=replica.name)
+        return statements.explain_statement(primary, statement, values, self.users.iloc[0].to_dict())
 
     def check_writes(self, stack: Cluster) -> None:
         """Register users for a second, and raise BadInput unless `labkit.audit` finds their rows on the primary."""

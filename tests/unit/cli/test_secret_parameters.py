@@ -14,8 +14,8 @@ from papermill.translators import PythonTranslator
 import labkit
 from labkit._internal.secret_masking import SECRET_PARAMETERS
 from labkit.course.hand_in.masking import MASK, SecretMasker
-from labkit.kit.backend.discovery.backend_api import BackendApi
 from labkit.experiments.notebook_results import FIGURES_MIME
+from labkit.kit.backend.discovery.backend_api import BackendApi
 
 # No field has a secret's name, so only the parameter's declaration can cause the masking.
 MAKE_VALUE = {
@@ -46,7 +46,7 @@ def test_a_secret_parameter_is_in_no_export(tmp_path, name, by_papermill):
     exports = {
         "collect": labkit.collect(tmp_path).to_csv(),
         "collect with resources": labkit.collect(tmp_path, resources=True).to_csv(),
-        "the block that lab 4 prints": str(BackendApi({name: MAKE_VALUE[name](TYPED)})),
+        "the block that find_backend prints": str(BackendApi({name: MAKE_VALUE[name](TYPED)})),
     }
     for file, *options in (["text.md"], ["text.html"], ["code.md", "--code"], ["code.html", "--code"]):
         result = run_hand_in(notebook, "-o", tmp_path / file, *options)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -10,7 +11,7 @@ from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.errors import BadInput
 from labkit.kit.backend.discovery.backend_api import BackendApi
 from labkit.kit.backend.discovery.backend_location import locate_backend
-from labkit.kit.backend.discovery.credentials import find_session
+from labkit.kit.backend.discovery.credentials import find_session, is_login_given
 from labkit.kit.backend.discovery.openapi import NO_DOCUMENT, is_same_path
 from labkit.kit.backend.discovery.registration import find_registration
 from labkit.kit.backend.discovery.rejected_requests import (
@@ -23,6 +24,7 @@ from labkit.kit.backend.discovery.search import find_search
 from labkit.kit.backend.discovery.state import Discovery
 
 _NOT_LOGGED_IN = "labkit sent this read without a login, so correct the first problem; only if the read still fails:"
+_NO_NEW_USER = "labkit registers no user here, so login_json must have the credentials of an existing one"
 
 
 def find_api(
@@ -31,6 +33,7 @@ def find_api(
     startup_s: float = 0,
     *,
     earlier_urls: Sequence[str] = (),
+    may_register: bool = True,
 ) -> BackendApi:
     """Find each of API_PARAMETERS that is missing or None, and print one response to each request.
 
@@ -38,7 +41,15 @@ def find_api(
     `startup_s` is the time that a backend gets if it has just been restarted.
     `earlier_urls` are the ports of the primary's clients before that restart, which may have emptied their pools.
     """
-    api = BackendApi(given)
+    api = BackendApi(given, may_register=may_register)
+    if not (may_register or is_login_given(api)):  # A login may store a session, so try the reads without one first.
+        with contextlib.suppress(BadInput):
+            anonymous = BackendApi({**given, "login_path": ""}, may_register=False)
+            return _discover(stack, anonymous, startup_s, earlier_urls)
+    return _discover(stack, api, startup_s, earlier_urls)
+
+
+def _discover(stack: ComposeCluster, api: BackendApi, startup_s: float, earlier_urls: Sequence[str]) -> BackendApi:
     primary = stack.primary()
     with primary.session() as connection:
         discovery = Discovery(primary, connection, api)
@@ -47,8 +58,9 @@ def find_api(
         api.propose(table=discovery.table.name, openapi_path=document_path, **location)
         if api.openapi_path and not discovery.routes:
             raise BadInput(NO_DOCUMENT)
-        find_registration(discovery)
-        discovery.trial_commits.check()
+        if api.may_register:
+            find_registration(discovery)
+            discovery.trial_commits.check()
         find_search(discovery, find_session(discovery))
     if problems := _list_problems(discovery):
         raise BadInput(problems)
@@ -67,6 +79,8 @@ def _list_problems(discovery: Discovery) -> list[str]:
         may_be_consequence = role != "register" and (is_guessed_login or get_status(error) in UNAUTHORIZED)
         if not (problems and may_be_consequence):
             hints = _list_hints(discovery, role, has_earlier_problem=bool(problems))
+            if is_guessed_login and not discovery.api.may_register:
+                hints.append(_NO_NEW_USER)
             problems.append(explain_failure(role, error, discovery.routes, hints))
     if failures and not discovery.routes:
         problems.append(NO_DOCUMENT)

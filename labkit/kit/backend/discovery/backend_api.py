@@ -25,6 +25,7 @@ API_PARAMETERS = (
     *("token_header", "basic_auth", "get_path", "search_path", "search_query", "register_path", "register_json"),
     *("key_field", "sent_key_field", "openapi_path", "search_method", "search_json"),
 )
+REGISTRATION_PARAMETERS = ("register_path", "register_json", "key_field", "key_column", "sent_key_field")
 _DICT_ADVICE = "expected a dict; pass one with papermill -y or -f, because -p passes text"
 SEEDED_LOGIN = {"id": None, "password": "secret"}  # None stands for the first sampled user's id
 _NEW_USER_FIELD = re.compile(r"\{new\.([\w.-]+)\}")
@@ -97,7 +98,8 @@ class BackendApi:
     register_json: Any = None
     users: pd.DataFrame
 
-    def __init__(self, given: Mapping[str, Any]) -> None:
+    def __init__(self, given: Mapping[str, Any], *, may_register: bool = True) -> None:
+        self.may_register = may_register
         self.given = {name: given[name] for name in API_PARAMETERS if given.get(name) is not None}
         if isinstance(method := self.given.get("search_method"), str):
             self.given["search_method"] = method.upper()
@@ -116,7 +118,8 @@ class BackendApi:
             has_secret = re.search("[:=]", str(value)) and SECRET_HTTP_FIELD.search(str(value))
             if value and (has_secret or name in SECRET_PARAMETERS or "@" in str(value)):
                 lines[name] = f"# Keep your {name}, which may hold a password."
-        return "\n".join(lines.values())
+        unused = () if self.may_register else REGISTRATION_PARAMETERS
+        return "\n".join(line for name, line in lines.items() if name not in unused)
 
     @property
     def _search_target(self) -> str:

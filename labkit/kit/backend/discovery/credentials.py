@@ -60,7 +60,7 @@ def find_session(discovery: Discovery) -> HttpApi:
     _discard_dead_connections(api, http(api.url))
     session = find_login(discovery)
     _discard_dead_connections(api, session)
-    if "login" in discovery.failures and not _is_login_given(api):
+    if "login" in discovery.failures and not is_login_given(api):
         api.propose(login_path="", login_json={})
     choices = _list_credentials(discovery)
     initial = {name: getattr(api, name) for choice in choices for name in choice}
@@ -83,7 +83,7 @@ def _discard_dead_connections(api: BackendApi, session: HttpApi) -> None:
         becomes_true_within(lambda: request.send().status != 500, 2, 0.001)
 
 
-def _is_login_given(api: BackendApi) -> bool:
+def is_login_given(api: BackendApi) -> bool:
     return any(api.given.get(name) for name in ("login_path", "login_json", "login_url"))
 
 
@@ -94,7 +94,7 @@ def _list_credentials(discovery: Discovery) -> list[dict[str, Any]]:
         headers += dict.fromkeys(name for route in discovery.routes.values() for name in route.headers)
         headers += ["Authorization:", "Authorization: Token"]
     choices: list[dict[str, Any]] = [{"token_header": name} for name in headers]
-    if not _is_login_given(discovery.api):
+    if not is_login_given(discovery.api):
         pairs = dict.fromkeys(":".join(body.values()) for body in _list_logins(discovery))
         choices += [{"basic_auth": pair, "login_path": "", "login_json": {}} for pair in pairs]
     return choices

@@ -1,11 +1,9 @@
-"""Lab 4 finds the parameters of imitated backends, or names those to edit."""
+"""`labkit.find_backend` finds the parameters of imitated backends, or names those to edit."""
 
 import contextlib
 import json
-import zlib
 from functools import partial
 from types import SimpleNamespace
-from unittest.mock import Mock
 from urllib.parse import urlencode, urlsplit
 
 import psycopg
@@ -14,13 +12,14 @@ import pytest
 import labkit
 from labkit.clusters import stall_diagnosis
 from labkit.clusters.waiting import wait_until
-from labkit.course.labs.own_stack import lab_project
+from labkit.course.labs.own_stack import kill_plan
+from labkit.kit.backend import backend as backend_module
 from labkit.kit.backend.discovery import backend_location, rejected_requests, trial_commits
 from labkit.kit.backend.discovery.api_discovery import find_api
-from labkit.kit.backend.discovery.backend_api import API_PARAMETERS, BackendApi
+from labkit.kit.backend.discovery.backend_api import API_PARAMETERS, BackendApi, describe_request
 from labkit.kit.backend.discovery.openapi import fetch_routes
-from labkit.kit.backend.discovery.rejected_requests import wait_for_backend
 from labkit.kit.backend.discovery.sample_values import make_value
+from labkit.kit.backend.waiting import wait_for_backend
 from tests.fixtures.imitated_apis import Backend, serve
 
 # fmt: off
@@ -87,8 +86,15 @@ def start(servers):
         yield start_backend
 
 
+@pytest.fixture
+def find_backend(servers, monkeypatch):
+    """Return `labkit.find_backend` for the embedded servers, which suffice if `url` is given."""
+    monkeypatch.setattr(backend_module, "ComposeCluster", labkit.Cluster)
+    return partial(labkit.find_backend, servers)
+
+
 @pytest.mark.parametrize("name", APIS)
-def test_api_works_after_the_named_edits_and_with_the_pasted_block(servers, start, name, capsys):
+def test_api_works_after_the_named_edits_and_with_the_pasted_block(servers, start, find_backend, name, capsys):
     given = start(backend := APIS[name])
     edits = {
         "s11": {"token_header": "x-token"},
@@ -103,8 +109,8 @@ def test_api_works_after_the_named_edits_and_with_the_pasted_block(servers, star
     api, pasted = find_api(servers, given | edits), {}
     exec(str(api), {}, pasted)
     assert tuple(pasted) == API_PARAMETERS
-    for each in (api, find_api(servers, pasted)):
-        assert all(request.send().ok for request in each.define_reads() + each.define_writes() * 2)
+    for found in (labkit.Backend(servers, api), find_backend(**pasted)):
+        assert all(request.send().ok for request in (found.get_user, found.search, found.register, found.register))
     assert (api.table, api.key_field, list(api.search_query)) == ('"App"."Users"', backend.key, backend.search.split())
     assert api.key_column == {"s01": "username", "query": "username", "keyless": "biography"}.get(name, "id")
     assert backend.posts == {backend.base + path for path in backend.routes.split()[:2]}
@@ -156,7 +162,7 @@ def test_fields_are_combined_without_a_document(servers, start, fields, traits, 
     alter_columns(servers, *filter(None, [change]))
     backend.select = lambda *_: [1]  # The imitation's queries do not follow a renamed column.
     api = find_api(servers, given | {"login_path": ""})
-    assert all(request.send().ok for request in api.define_writes() * 2)
+    assert all(request.send().ok for request in [api.define_registration(api.log_in())] * 2)
     assert {"is_admin", "created_at"}.isdisjoint(api.register_json)
 
 
@@ -189,7 +195,7 @@ def test_sent_field_is_made_unique_if_no_key_is_returned(servers, start, backend
     alter_columns(servers, *filter(None, [change]))
     api = find_api(servers, given)
     assert (api.sent_key_field, api.key_column, api.register_json[field]) == (field, field, value)
-    run = labkit.load_test(servers, api.define_writes(), vus=1, duration_s=0.5, warmup_s=0)
+    run = labkit.load_test(servers, labkit.Backend(servers, api).register, vus=1, duration_s=0.5, warmup_s=0)
     audit = labkit.audit(run, on=servers.primary(), table=api.table, column=api.key_column)
     assert audit.acknowledged > 0
     assert audit.lost == 0
@@ -218,7 +224,7 @@ def test_other_fields_are_not_tried_if_the_fields_are_not_the_problem(servers, s
     assert not any("gender" in body and "biography" in body for body in bodies)
 
 
-def test_given_values_keep_their_meaning_and_their_secrets(servers, start):
+def test_given_values_keep_their_meaning_and_their_secrets(servers, start, find_backend):
     given = start(Backend(auth="bearer"))
     servers.primary().sql("""UPDATE "App"."Users" SET password = '{hunter2}' || id""")
     api = find_api(servers, given | {"login_json": {"id": None, "password": "{hunter2}1"}})
@@ -228,7 +234,7 @@ def test_given_values_keep_their_meaning_and_their_secrets(servers, start):
     wrong["openapi_path"] = "/none"
     for name, value in (wrong | {"login_json": {"id": 1, "password": "hunter2"}, "basic_auth": 1}).items():
         with pytest.raises(labkit.BadInput, match=name) as raised:
-            find_api(servers, given | {name: value})
+            find_backend(**given | {name: value})
         assert "hunter2" not in str(raised.value)
 
 
@@ -349,16 +355,18 @@ def test_error_with_status_200_is_quoted_until_token_header_is_set(servers, star
     assert shown == ["register", "get-user", "search-users"]
 
 
-def test_load_counts_errors_with_status_200_as_failed(servers, start):
+def test_load_counts_errors_with_status_200_as_failed(servers, start, find_backend):
     backend, served = Backend(auth="bearer", traits="always-200"), []
     respond = backend.respond
 
     def respond_and_record(*request):
-        served.append(response := respond(*request))
+        response = respond(*request)
+        if request[0] == "GET":  # Each load also logs in.
+            served.append(response)
         return response
 
     backend.respond = respond_and_record
-    get_user, _ = find_api(servers, start(backend)).define_reads()
+    get_user = find_backend(**start(backend)).get_user
     for auth, is_error in (("bearer", False), ("Auth-Token", True)):
         backend.auth = auth
         served.clear()
@@ -373,7 +381,7 @@ def test_only_the_own_profile_is_read_if_others_get_an_error_with_status_200(ser
     servers.primary().sql(f"""UPDATE "App"."Users" SET password = '{password}'""")
     api = find_api(servers, given)
     assert api.get_path == ("/user/get/1" if password == "secret" else "/user/get/{new.id}")
-    assert "id" in api.define_reads()[0].send().json()
+    assert "id" in labkit.Backend(servers, api).get_user.send().json()
     assert "only one user's profile" in capsys.readouterr().out
 
 
@@ -436,25 +444,48 @@ def test_server_on_the_host_gets_no_registration_until_it_knows_the_users(server
     assert find_api(stack, {}).url == url
 
 
-def test_registration_that_reads_a_lagging_replica_is_sent_again(servers, start):
-    assert wait_for_backend(find_api(servers, start(Backend(traits="lagging"))).define_writes)
+def test_registration_that_reads_a_lagging_replica_is_sent_again(start, find_backend):
+    wait_for_backend([find_backend(**start(Backend(traits="lagging"))).register])
 
 
 def test_wait_keeps_a_token_until_the_replica_has_it():
     statuses = []
 
-    def log_in():
-        statuses[:] = [401]
-        return [labkit.http(url).get("/user")]
+    def respond(method, *_):
+        if method == "POST":
+            statuses[:] = [401]
+            return 200, {"token": "t0ken"}
+        return statuses.pop() if statuses else 200, {}
 
-    with serve(lambda *_: (statuses.pop() if statuses else 200, {})) as url:
-        assert wait_for_backend(log_in)
+    with serve(respond) as url:
+        wait_for_backend([labkit.http(url).login("/login").get("/user")])
 
 
 def test_wait_outlasts_a_restart_but_not_a_rejection():
     statuses = iter([503, 422])
     with serve(lambda *_: (next(statuses, 200), {})) as url, pytest.raises(labkit.BadInput, match="status 422"):
-        wait_for_backend(lambda: [labkit.http(url).get("/user")])
+        wait_for_backend([labkit.http(url).get("/user")])
+
+
+@pytest.mark.parametrize(("auth", "posts"), [("", set()), ("bearer", {"/login"})])
+def test_reads_are_found_without_a_registration_or_a_needless_login(servers, start, find_backend, auth, posts, capsys):
+    given = start(backend := Backend(auth=auth))
+    servers.primary().sql("""UPDATE "App"."Users" SET password = 'secret'""")
+    found = find_backend(register=False, **given)
+    wait_for_backend([found.get_user, found.search])
+    assert (backend.posts, found.rows) == (posts, 300)
+    assert "register" not in capsys.readouterr().out
+    with pytest.raises(labkit.BadInput, match="register=False"):
+        found.register.send()
+
+
+def test_reads_without_a_registration_ask_for_an_existing_users_login(servers, start, find_backend):
+    given = start(backend := Backend(auth="bearer"))
+    servers.primary().sql("""UPDATE "App"."Users" SET password = 'hunter2'""")
+    with pytest.raises(labkit.BadInput, match="login_json must have the credentials"):
+        find_backend(register=False, **given)
+    assert find_backend(register=False, login_json={"id": 7, "password": "hunter2"}, **given).search.send().ok
+    assert backend.posts == {"/login"}
 
 
 def move_search_to_body(backend, method):
@@ -481,7 +512,7 @@ def move_search_to_body(backend, method):
 
 @pytest.mark.parametrize("method", ["POST", "GET"])
 @pytest.mark.parametrize("document", ["/openapi.json", ""])
-def test_search_with_a_body_is_found_or_stated(servers, start, method, document, capsys):
+def test_search_with_a_body_is_found_or_stated(servers, start, find_backend, method, document, capsys):
     given = start(move_search_to_body(Backend(document=document, search="givenName familyName"), method))
     body, pasted = {"givenName": "{first}", "familyName": "{last}"}, {}
     if not document:
@@ -489,15 +520,13 @@ def test_search_with_a_body_is_found_or_stated(servers, start, method, document,
             find_api(servers, given)
         given |= {"search_json": body, "search_method": method.lower()}
     exec(str(find_api(servers, given)), {}, pasted)
-    api, request = find_api(servers, pasted), f"{method} /user/search {json.dumps(body)}"
-    assert list(api.tabulate_reads()["request"]) == ["GET /user/get/{id}", request]
-    assert api.tabulate_reads()["values"]["search-users"].startswith("up to 2 characters each")
-    search = api.define_reads()[1]
-    assert search.read_only
-    assert search.send().json()
+    found, request = find_backend(**pasted), f"{method} /user/search {json.dumps(body)}"
+    table = found.tabulate_requests([found.get_user, found.search])
+    assert list(table["request"]) == ["GET /user/get/{id}", request]
+    assert table["values"]["search-users"].startswith("up to 2 characters each")
+    assert found.search.read_only
+    assert found.search.send().json()
     assert "Warning" not in capsys.readouterr().out
-    assert api.paths["search-users"] == "/user/search"  # A saved copy shows this as a GET.
-    assert request in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("path", ["/users", "/post/search"])
@@ -541,31 +570,30 @@ def test_search_without_a_name_gives_a_warning_unless_its_fields_are_given(serve
     assert "Warning" not in capsys.readouterr().out
 
 
-def test_checksum_covers_method_and_body_but_no_secret():
-    def define(**given):
-        return BackendApi({"get_path": "/u/{id}", "search_path": "/s", "search_query": {"q": "{last}"}} | given)
+def test_description_covers_method_and_body_but_no_secret():
+    def describe(**given):
+        api = BackendApi({"search_path": "/s", "search_query": {"q": "{last}"}} | given)
+        return describe_request(api.define_search(labkit.http("http://127.0.0.1"), {"last": ["Or"]}))
 
-    assert define(search_json={}).compute_read_checksum() == zlib.crc32(b"/u/{id} /s?q={last}")
-    apis = [define(), define(search_method="POST"), define(search_json={"a": 1}), define(search_json={"a": 2})]
-    assert len({api.compute_read_checksum() for api in apis}) == len(apis)
-    first, second = (define(search_json={"auth": [{"token": token}]}) for token in ("hunter2", 1234))
-    assert first.compute_read_checksum() == second.compute_read_checksum()
-    assert "hunter2" not in first.tabulate_reads().to_csv()
+    assert describe(search_json={}) == "GET /s?q={last}"
+    texts = [describe(), describe(search_method="POST"), describe(search_json={"a": 1}), describe(search_json={"a": 2})]
+    assert len(set(texts)) == len(texts)
+    first, second = (describe(search_json={"auth": [{"token": token}]}) for token in ("hunter2", 1234))
+    assert first == second
+    assert "hunter2" not in first
 
 
-def test_lab_waits_for_its_own_restart_and_announces_each_wait(servers, start, monkeypatch):
+def test_restart_is_awaited_and_each_wait_is_announced(start, find_backend, monkeypatch):
     backend, notices = Backend(), []
     respond = backend.respond
     backend.respond = lambda *request: respond(*request) if notices else (503, "starting")
     monkeypatch.setattr(backend_location, "_STARTUP_S", 0)
     monkeypatch.setattr(rejected_requests, "_NOTICE_AFTER_S", 0.5)
     monkeypatch.setattr(rejected_requests, "print_notice", notices.append)
-    monkeypatch.setattr(lab_project, "saved_settings", Mock())
-    lab = labkit.StackLab("mine", None, "both", allow_undo=False, example="")
-    api = lab._find_api(servers, start(backend) | {"move_reads_back": "true"})
-    assert api.search_method == "GET"
+    found = find_backend(deadline_s=60, **start(backend))
+    assert found.search.method == "GET"
     assert "60 s" in notices.pop()
-    assert wait_for_backend(api.define_reads)
+    wait_for_backend([found.get_user, found.search])
     assert len(notices) == 1
 
 
@@ -586,24 +614,22 @@ def connection_of_role_with_local_commits(servers):
 @pytest.mark.parametrize("step", ["start", "kill"])
 @pytest.mark.parametrize("local_commits_of", ["session", "role"])
 def test_missing_sync_replica_stops_the_lab_only_if_a_registration_waits(
-    servers, start, request, step, local_commits_of, monkeypatch, capsys
+    servers, start, find_backend, request, step, local_commits_of, monkeypatch, capsys
 ):
-    monkeypatch.setattr(lab_project, "saved_settings", Mock())
     monkeypatch.setattr(trial_commits, "GRACE_PERIOD_S", 0.1)
     diagnose = partial(stall_diagnosis.diagnose_waiting_commits, deadline_s=0)
     monkeypatch.setattr(trial_commits, "diagnose_waiting_commits", diagnose)
     primary, given = servers.primary(), start(backend := Backend())
-    lab = labkit.StackLab("mine", None, "keep", allow_undo=False, example="")
     waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     if local_commits_of == "role":
         backend.connection = request.getfixturevalue("connection_of_role_with_local_commits")
     else:
         backend.connection.execute("SET synchronous_commit = local")
-    steps = {"start": partial(lab._find_api, servers, given), "kill": partial(lab._check_commits_complete, primary)}
     try:
         primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'absent'; SELECT pg_reload_conf()")
         wait_until(lambda: diagnose(primary), 30, "the reload")
-        steps["start"]()
+        steps = {"start": partial(find_backend, **given)}
+        steps["kill"] = partial(kill_plan.wait_for_registration, primary, steps["start"]().register, "keep")
         steps[step]()
         assert "absent" in capsys.readouterr().out
         backend.connection.execute("SET synchronous_commit = on")

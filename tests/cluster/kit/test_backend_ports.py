@@ -1,4 +1,4 @@
-"""Lab 4 finds a backend outside the project from its connections to the primary."""
+"""`labkit.find_backend` finds a backend outside the project from its connections to the primary."""
 
 import contextlib
 import dataclasses

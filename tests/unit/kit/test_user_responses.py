@@ -1,4 +1,4 @@
-"""Lab 4 tells a user's profile from an error that has status 200."""
+"""`labkit.find_backend` distinguishes a user's profile from an error that has status 200."""
 
 import json
 

@@ -1,0 +1,126 @@
+"""Lab 6 as a papermill job: on the example, and on a project whose database it must leave alone."""
+
+import dataclasses
+import os
+import re
+import subprocess
+
+import pytest
+from fixtures.command_line import HANG_DEADLINE_S
+from fixtures.compose_stacks import UNPUBLISHED, running
+from fixtures.hand_ins import check_hand_in, render_on_github, split_report
+from fixtures.optional_programs import needs
+from fixtures.papermill_jobs import read_lab, run_with_papermill
+
+import labkit
+from labkit.clusters.system import local_ports
+from labkit.course.hand_in.outdated import describe_outdated_cells
+from labkit.course.labs.lab_parameters import IndexLab
+from labkit.course.labs.own_stack.example_stack import example_stack_folder
+
+pytestmark = pytest.mark.timeout(HANG_DEADLINE_S + 300)
+
+
+def read_small_lab(user_counts):
+    """Return the lab with other numbers of users, which papermill's option -p cannot pass."""
+    notebook = read_lab(6)
+    for cell in notebook.cells:
+        cell.source = cell.source.replace("[1, 10, 100, 1000]", str(user_counts))
+    return notebook
+
+
+@pytest.mark.quick
+def test_lab_has_at_most_40_lines_and_one_member_of_its_own():
+    from labkit.course.labs.index_job import IndexJob  # It needs the package docker.
+
+    _, *cells = (cell.source for cell in read_lab(6).cells if cell.cell_type == "code")
+    assert sum(bool(line.strip()) for cell in cells for line in cell.splitlines()) <= 40
+    assert [name for name in vars(IndexJob) if not name.startswith("_")] == ["show_finding"]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("values", "refused"),
+    [
+        ({"project": "mine"}, ["create_index", "drop_index"]),
+        ({"user_counts": 10, "plan_values": "['a']"}, ["user_counts", "plan_values"]),
+        *(({"user_counts": counts}, ["user_counts"]) for counts in ([], [0], [1, 1], [1.5])),
+    ],
+)
+def test_parameters_are_refused_before_the_lab_starts(values, refused):
+    with pytest.raises(labkit.BadInput) as raised:
+        IndexLab.check_variables(values)
+    assert [problem.partition(":")[0] for problem in raised.value.problems] == refused
+
+
+@needs("docker")
+@pytest.mark.usefixtures("lab_data")
+def test_timeouts_on_the_example_are_a_result_that_spoils_no_later_load(tmp_path, monkeypatch):
+    checks = """
+assert job.parameters["fail_if"] == "invalid"
+timeouts = results["timeouts"]
+assert timeouts["no index", 300] > 0 == timeouts["no index", 1] == timeouts["index", 1], results
+# A session that kept its generic plan would walk the index, and be only about twice as fast.
+assert 4 * results["p50, ms"]["index", 1] < results["p50, ms"]["no index", 1] < 500, results
+"""
+    project, (port,) = f"lab-6-test-{os.getpid()}", local_ports.find_free_ports(1, 0, ["backend"])
+    monkeypatch.setenv("USERS", "300000")
+    sizes = {"url": f"http://127.0.0.1:{port}", "duration_s": 2, "timeout_s": 1}
+    try:  # The single user follows the abandoned requests of the 300.
+        executed = run_with_papermill(read_small_lab([300, 1]), checks, tmp_path, cluster_name=project, **sizes)
+        left = ["docker", "ps", "--all", "--quiet", "--filter", f"label=com.docker.compose.project={project}"]
+        assert not subprocess.check_output(left)
+    finally:
+        down = ["docker", "compose", "--project-name", project, "down", "--volumes", "--timeout=0"]
+        subprocess.run(down, cwd=example_stack_folder(), capture_output=True, check=True)
+    assert describe_outdated_cells(executed.cells) == ""
+    report = check_hand_in(tmp_path / "out.ipynb", 1)
+    finding, _, evidence = split_report(report)
+    assert render_on_github(finding).strong.text.startswith("With 1 user, the index raised the search's throughput")
+    assert re.search(r"Without the index, of the requests of 300 users, [^.]*timed out after 1 s", finding)
+    assert not re.search("(?i)not valid|invalid", report)
+    page = render_on_github(evidence)
+    (table,) = page("table")
+    assert len(table.tbody("tr")) == 4
+    statement, before, index, after = (block.text for block in page("pre"))
+    assert "WHERE first_name ^@ $1 AND second_name ^@ $2" in statement
+    assert index.startswith("CREATE INDEX users_names")
+    assert all(plan.startswith("-- $1 = '") for plan in (before, after))
+    assert "Seq Scan on users" in before
+    assert "users_names" in after
+
+
+@needs("docker")
+@pytest.mark.usefixtures("lab_data")
+def test_project_without_replicas_changes_only_by_the_given_statements_and_can_be_measured_twice(tmp_path):
+    layout = dataclasses.replace(UNPUBLISHED, replicas=(), application_names={}, rows=20_000)
+    statements = {
+        "create_index": 'CREATE INDEX mine ON "user" (first_name text_pattern_ops, second_name text_pattern_ops)',
+        "drop_index": "DROP INDEX IF EXISTS mine",
+    }
+    checks = """
+assert "mine" not in plans["no index"], plans
+assert re.match(r"-- \\$1 = '\\w+%', \\$2 = '\\w+%'", plans["index"]), plans
+"""
+
+    def search_with_like(_services):
+        code = (file := tmp_path / "stack" / "app.py").read_text().replace("^@", "LIKE")
+        file.write_text(re.sub(r"(query_params\[\S+\])", r'\1 + "%"', code))
+
+    with running(layout, tmp_path / "stack", backend=True, edit=search_with_like) as project:
+
+        def read_state():
+            dump = project.compose("exec", "-T", layout.primary, "pg_dumpall", "--username", layout.user)
+            analyzed = project.psql(layout.primary, "SELECT sum(analyze_count) FROM pg_stat_user_tables")
+            settings = project.psql(layout.primary, "SELECT name, setting FROM pg_file_settings")
+            lines = "\n".join([dump, analyzed, settings]).splitlines()
+            return {line for line in lines if not line.startswith(("--", "\\"))}  # \restrict has a random key
+
+        project.psql(layout.primary, 'CREATE INDEX users_names ON "user" (city)')  # the name of the example's index
+        original = read_state()
+        for _ in range(2):
+            parameters = {"project": project.name, "duration_s": 0.5, **statements}
+            run_with_papermill(read_small_lab([2]), f"import re{checks}", tmp_path, **parameters)
+            (change,) = read_state() ^ original
+            assert change.startswith("CREATE INDEX mine ON ")
+    check_hand_in(tmp_path / "out.ipynb", 1)
