@@ -8,7 +8,10 @@ from generate.saved_labs import find_saved_labs
 
 
 def render_released_cells() -> str:
-    """Return a JSON list with a line for each code cell of the labs in tests/releases."""
+    """Return a JSON list with a line for each code cell of the labs in tests/releases.
+
+    A lab that no longer runs is included too, because `labkit hand-in` still reads its saved outputs.
+    """
     lines = []
     for lab, file in find_saved_labs().items():
         for cell in json.loads(file.read_text(encoding="utf-8"))["cells"]:

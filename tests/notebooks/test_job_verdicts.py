@@ -51,8 +51,9 @@ def test_lab_fails_on_an_invalid_run_by_default_only_in_a_job(connect_kernel, nu
 
 def test_load_with_the_quota_of_lab_1_does_not_fail_the_job(invalid_run, monkeypatch):
     monkeypatch.setattr(notebook_runs, "_FINISHED", [])
+    parameters = LAB_PARAMETERS[1].check_variables({"fail_if": "invalid"})
     with_quota, with_other_limit = (
-        LabJob(("embedded", "none"), "invalid", read_parameters={"quota_cpus": cpus}.copy) for cpus in (0.25, 0.1)
+        LabJob(("embedded", "none"), parameters, {"quota_cpus": cpus}) for cpus in (0.25, 0.1)
     )
     invalid_run.update(interleaved=[InterleavedResult(workload="get-user", node_cpus=0.25, skipped="too slow")])
     notebook_runs.add_finished_run(invalid_run)

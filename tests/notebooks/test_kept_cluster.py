@@ -347,7 +347,7 @@ def test_example_of_an_unfinished_lab_4_ends_with_its_kernel_unless_another_has_
 import labkit
 from labkit.course.labs.own_stack.example_stack import compose_example
 cluster_name = {NAME!r}
-job = labkit.start_lab(4, revision=2)
+job = labkit.start_lab(4, revision=3)
 compose_example(cluster_name, {up!r}, USERS="50")
 """
     )

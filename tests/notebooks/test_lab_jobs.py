@@ -22,7 +22,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.course import outline
 from labkit.course.labs.own_stack import example_stack
 
-READ_REPLICAS, FAILOVER, _, OWN_STACK, BY_HAND = outline.list_lab_notebooks()
+READ_REPLICAS, FAILOVER, _, OWN_STACK, BY_HAND, *_ = outline.list_lab_notebooks()
 DEADLINE_S = 240
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
@@ -182,7 +182,8 @@ def test_job_that_is_killed_or_fails_leaves_its_runs_and_no_servers(start_job, t
 @pytest.mark.before_release
 def test_two_examples_of_lab_4_run_at_once_and_that_of_a_killed_job_is_removed(start_job, monkeypatch):
     monkeypatch.setenv("USERS", "200")
-    notebook = shorten_lab(OWN_STACK, "lab.start_example()", Job.WAIT, "assert labkit.http(url).get('/').send().status")
+    request = "assert labkit.http(job.prepare_stack(stack)['url']).get('/').send().status"
+    notebook = shorten_lab(OWN_STACK, "job.start_example()", Job.WAIT, request)
     names = [f"job-{os.getpid()}-{number}" for number in (1, 2)]
     killed, survivor = (start_job(notebook, name, cluster_name=name) for name in names)
     killed.wait_until_paused()

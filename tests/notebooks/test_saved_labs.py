@@ -2,21 +2,18 @@
 
 import json
 import os
-import subprocess
 
 import nbformat
 import pytest
 from fixtures.command_line import HANG_DEADLINE_S
 from fixtures.hand_ins import run_hand_in
-from fixtures.optional_programs import needs
 from fixtures.papermill_jobs import run_with_papermill
 from releases import labs
 
 import labkit
 from generate.saved_labs import find_saved_labs
-from labkit.clusters.system import local_ports
 from labkit.course.labs.lab_parameters import LAB_PARAMETERS
-from labkit.course.labs.own_stack.example_stack import example_stack_folder
+from labkit.course.labs.lab_reservation import RESERVATIONS
 from labkit.course.provenance import lab_cells
 from labkit.course.provenance.lab_cells import LabCells
 from labkit.kit.parameters.notebook_parameters import read_literal_assignments
@@ -51,7 +48,6 @@ def test_every_released_parameter_is_still_a_parameter_with_its_value(number, ca
     (code,) = (cell.source for cell in cells if "parameters" in cell.metadata.get("tags", []))
     variables = {"In": [code]}
     exec(code, variables)
-    lab.check_revision(labs.read_revision(cells))
     checked = lab.check_variables(variables)
 
     released = read_literal_assignments(code)
@@ -60,6 +56,12 @@ def test_every_released_parameter_is_still_a_parameter_with_its_value(number, ca
     given = {name: value for name, value in released.items() if value is not None and name not in lab.unchecked}
     assert {name: getattr(checked, name) for name in checked.model_fields_set} == given
     assert capsys.readouterr().err == ""
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("number", sorted(SAVED_LABS.keys() - {4}))
+def test_released_revision_is_accepted(number):
+    LAB_PARAMETERS[number].check_revision(labs.read_revision(read_code_cells(number)))
 
 
 @pytest.mark.quick
@@ -128,20 +130,13 @@ def test_saved_lab_2_runs_through_to_its_hand_in(tmp_path):
     assert "acknowledged" in report
 
 
-@pytest.mark.before_release
-@needs("docker")
+@pytest.mark.quick
 @pytest.mark.usefixtures("lab_data")
-def test_saved_lab_4_runs_through_to_its_hand_in(tmp_path, monkeypatch):
-    checks = """
-audit = kills["ANY 1"].audits().iloc[-1]
-assert audit.acknowledged > 0 and audit.lost == 0, audit
-"""
-    monkeypatch.setenv("USERS", "7000")
-    (port,) = local_ports.find_free_ports(1, 0, ["backend"])
-    sizes = {"url": f"http://127.0.0.1:{port}", "vus": 8, "duration_s": 7, "writers": 3, "write_s": 1}
-    try:
-        report = run_saved_lab(4, tmp_path, checks, **sizes)
-    finally:
-        down = ["docker", "compose", "--project-name", name_cluster(), "down", "--volumes", "--timeout=0"]
-        subprocess.run(down, cwd=example_stack_folder(), capture_output=True, check=True)
-    assert all(text in report for text in ("db-replica-1", "acknowledged"))
+def test_saved_lab_4_is_refused_with_the_upgrade_step_before_it_starts_anything():
+    parameters, first, *_ = (cell.source for cell in read_code_cells(4))
+    variables, reserved = {"In": [parameters]}, set(RESERVATIONS)
+    exec(parameters, variables)
+    with pytest.raises(labkit.BadInput, match=r"(?s)too old.*`labkit lab \. --copy-only`.*move your .*answers"):
+        exec(first, variables)
+    assert "job" not in variables
+    assert set(RESERVATIONS) == reserved
