@@ -1,4 +1,4 @@
-"""The runs that a cell shows without holding them in a variable, as lab 4's methods take them from the run store."""
+"""The runs that a cell shows without holding them in a variable, as `job.show_warnings()` does."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from labkit.results.store import Run
 
 @dataclass
 class Execution:
-    """One execution of a cell. `opened` has the runs that the lab's methods took from the run store."""
+    """One execution of a cell. `opened` has the runs that the job took from the run store."""
 
     statements: Sequence[Statement]
     is_lab_cell: bool
@@ -125,15 +125,14 @@ class Tracer:
 
     def _follow_variables(self, execution: Execution) -> frozenset[RunReference]:
         """Return the runs that a cell has read. A student's cell counts only those in the lab's own variables."""
-        # Lab 4 may resume with loads that cannot be repeated, and then itself warns of changed conditions.
-        read = opened = frozenset(_refer_to_run(run, frozenset()) for run in execution.opened)
+        read = frozenset(_refer_to_run(run, frozenset()) for run in execution.opened)
         for statement in execution.statements:
             if statement.function:
                 continue
             names = [name for name in statement.reads if execution.is_lab_cell or self._has_lab_value(name)]
             runs = frozenset(run for name in names for run in self._find_runs(name))
             if execution.is_lab_cell:
-                self._assign(statement.assigns, runs | opened)
+                self._assign(statement.assigns, runs)
             read |= runs
         return read
 
