@@ -5,6 +5,7 @@ import re
 import pytest
 from fixtures.lab_4_cells import (
     COMPARISON,
+    FAILING,
     FIRST_LOADS,
     LATER_LOADS,
     ONE_QUERY,
@@ -87,7 +88,7 @@ def test_answer_names_an_own_query_that_stays_on_the_primary(lab_4, monkeypatch)
 
 def test_load_of_ones_own_keeps_its_warnings(lab_4, stack, monkeypatch):
     run_loads(names := lab_4.start(ONE_QUERY))
-    own = labkit.load_test(stack, "SELECT 1 / (random() < 0.5)::int", duration_s=0.5, setup="none", label="mine")
+    own = labkit.load_test(stack, FAILING, duration_s=0.5, setup="none", label="mine")
     monkeypatch.setattr(kernel_page, "list_added_runs", lambda: [own])  # as in a kernel
     assert "mine:" in capture_text(run_cell, "job.show_warnings(", names)
     assert list_ids(lab_4.start()["runs"]) == list_ids(names["runs"])

@@ -33,7 +33,7 @@ def stack():
 @pytest.fixture
 def containers(monkeypatch):
     """Imitate the findings about containers: there is no HA manager, and the primary can restart and be undone."""
-    found = Mock(**{"find_problems.return_value": []})
+    found = Mock(**{"find_problems.return_value": [], "can_undo.return_value": True})
     monkeypatch.setattr(stack_checks, "managers", found)
     monkeypatch.setattr(stack_checks, "checks", found)
     monkeypatch.setattr(stack_checks, "_check_not_failed_over", Mock())

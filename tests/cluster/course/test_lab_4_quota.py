@@ -5,6 +5,7 @@ from collections import Counter
 
 import pytest
 from fixtures.lab_4_cells import (
+    FAILING,
     FIRST_LOADS,
     LATER_LOADS,
     ONE_QUERY,
@@ -28,7 +29,6 @@ pytestmark = [
     pytest.mark.skipif(not can_limit_cpu("embedded"), reason="needs CPU quotas"),
 ]
 FIRST_QUOTA, SECOND_QUOTA = 'load_with_quota("before"', 'load_with_quota("after"'
-FAILING = "SELECT 1 / (random() < 0.5)::int"
 
 
 @pytest.fixture(scope="module")
@@ -115,6 +115,7 @@ def test_invalid_load_fails_the_job_unless_it_had_a_quota(lab_4, stack):
     job, failing = lab_4.start(fail_if="invalid")["job"], {"vus": 1, "duration_s": 0.5, "setup": "none"}
     assert job.record(labkit.load_test(stack, FAILING, **failing), "before with a quota").answer.problems
     job.finish()
+    stack.primary().sql("ALTER SEQUENCE numbers RESTART")  # so that the trial execution succeeds
     job.record([labkit.load_test(stack, FAILING, **failing)], "before")
     with pytest.raises(labkit.errors.RunError, match="fail_if"):
         job.finish()
