@@ -36,7 +36,8 @@ def _renew_login(api: HttpApi, reads: Sequence[ApiRequest]) -> None:
     earlier = copy.copy(api)
     with contextlib.suppress(LabkitError):
         api.repeat_login()
-        if not reads or becomes_true_within(lambda: reads[0].send().ok, _REPLICATION_S):
+        is_same_session = (api._headers, api._cookies) == (earlier._headers, earlier._cookies)
+        if is_same_session or not reads or becomes_true_within(lambda: reads[0].send().ok, _REPLICATION_S):
             return
         earlier_read = copy.copy(reads[0])
         earlier_read.api = earlier

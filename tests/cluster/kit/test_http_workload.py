@@ -239,7 +239,9 @@ def test_cookies_forms_and_body_checks_work_in_several_processes(cluster: Cluste
         wait_until(lambda: len(server.received) > 200, 60, "200 requests")
     outcomes = {key for key in count_outcomes(load.run) if key[0]}
     assert outcomes == {(request.name, *end) for request, end in expected.items()}
-    assert {request.headers["Cookie"] for request in server.received} == {"sid=c00kie%3Avalue"}
+    login, *requests = server.received
+    assert (login.path, "Cookie" in login.headers) == ("/session", False)
+    assert {request.headers["Cookie"] for request in requests} == {"sid=c00kie%3Avalue"}
     messages = " ".join(labkit.frames.errors(load.run)["message"])
     assert "/new?ticket=***" in messages
     assert "expired: *** ***" in messages
