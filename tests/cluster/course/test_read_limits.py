@@ -32,7 +32,8 @@ def servers():
 
 def load_look_ups(servers, on, users):
     run = labkit.load_test(servers, LOOK_UP, on=on, setup="none", vus=users, connections=users, duration_s=2.5)
-    store_load_facts(run, {"served_by": {"script": "primary" if on == "primary" else "replicas"}})
+    served_by, scans = "primary" if on == "primary" else "replicas", {"primary": 1.0, "all": 0.5, "replicas": 0.0}[on]
+    store_load_facts(run, {"served_by": {"script": served_by}, "primary": {"script": scans}})
     return run
 
 

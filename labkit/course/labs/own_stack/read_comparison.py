@@ -28,6 +28,7 @@ from labkit.results.store import Run
 
 _FEW_REQUESTS = 100  # Below this, a single request changes the result by over 1 %.
 _CHECKSUMS = {"indexes": "the indexes", "requests": "the requests", "definitions": "the requests"}
+_MIN_PRIMARY_SCANS = 0.1  # per request; a node with fewer serves only health checks or the like
 _MAX_ROW_CHANGE = 0.01  # the lab's own checks register some users
 _MORE_CONNECTIONS_RATIO, _MORE_CONNECTIONS_COUNT = 1.4, 3  # A pool that grows on demand varies by a few connections.
 
@@ -178,8 +179,7 @@ class ReadComparison:
         added = {}
         for query, (first, second) in self._loads.items():
             before = first.read_figure(get_primary_name(first.run), "connections")
-            replicas = [node.name for node in second.run.record.nodes if node.role == "replica"]
-            after = sum(second.read_figure(name, "connections") for name in replicas)
+            after = sum(second.read_figure(name, "connections") for name in _list_serving_nodes(second.run, query))
             usable = min(after, second.run.parameter("vus", int))  # A user has one request in flight.
             if usable >= _MORE_CONNECTIONS_RATIO * before and usable >= before + _MORE_CONNECTIONS_COUNT:
                 added[query] = before, after
@@ -196,6 +196,12 @@ class ReadComparison:
             f"The connections to the serving nodes went {', and '.join(clauses)}. If the backend's pools grew, the "
             "move changed two things: for a fair comparison, keep their total size the same."
         )
+
+
+def _list_serving_nodes(after: Run, query: str) -> list[str]:
+    """List the replicas, and the primary if `check_reads` has found that it still serves a share of a query."""
+    has_primary = get_load_facts(after).get("primary", {}).get(query, 0) >= _MIN_PRIMARY_SCANS
+    return [node.name for node in after.record.nodes if node.role == "replica" or has_primary]
 
 
 def describe_quota_comparison(runs: Mapping[str, Run]) -> str:
