@@ -166,7 +166,8 @@ def describe_short_loads(runs: Sequence[Run]) -> str:
     phrase = _UNSTEADY_LOAD.format(names="")
     if overlong := [found[0] for run, _ in warned if (found := _find_overlong_latency(run))]:
         longest_s = max(overlong)
-        phrase += f". The longest latency, about {format_duration(1e3 * longest_s)}, needs {math.ceil(2 * longest_s)} s"
+        estimate = f"about {format_duration(1e3 * longest_s)} by Little's law"  # can exceed every recorded latency
+        phrase += f". The longest latency, {estimate}, needs {math.ceil(2 * longest_s)} s"
     return phrase
 
 

@@ -144,6 +144,7 @@ def test_the_loads_that_were_too_short_share_one_warning(tmp_path):
         assert warning.runs == short
         assert "for longer" in warning.text
         assert ("longest latency" in warning.text) == ("queued" in names)
+        assert ("s by Little's law, needs" in warning.text) == ("queued" in names)
 
 
 def test_a_threshold_counts_each_timeout_once(tmp_path):
