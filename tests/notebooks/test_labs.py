@@ -22,10 +22,10 @@ import labkit
 from labkit._internal.number_formatting import format_number
 from labkit.clusters.system import local_ports
 from labkit.course import outline
-from labkit.kit.backend.discovery.backend_api import API_PARAMETERS
 from labkit.course.labs.own_stack.example_stack import example_stack_folder
+from labkit.kit.backend.discovery.backend_api import API_PARAMETERS
 
-*_, OWN_STACK, BY_HAND = outline.list_lab_notebooks()
+OWN_STACK, BY_HAND, *_ = outline.list_lab_notebooks()[3:]
 
 pytestmark = pytest.mark.timeout(HANG_DEADLINE_S + 300)
 
@@ -40,9 +40,9 @@ def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     declared = {statement.targets[0].id for statement in ast.parse(parameters.source).body}
     code = ast.parse("\n".join(cell.source for cell in cells))
     used = {node.id for node in ast.walk(code) if isinstance(node, ast.Name)}
-    assert {OWN_STACK: "project", BY_HAND: "rate"}.get(lab, "provider") in declared
-    if lab == OWN_STACK:  # `lab.find_backend` reads these from job.parameters
-        used |= {*API_PARAMETERS}
+    assert "project" in declared or ("rate" if lab == BY_HAND else "provider") in declared
+    if "project" in declared:  # the job reads these
+        used |= {*API_PARAMETERS, "cluster_name", "move_reads", "move_reads_back", "allow_undo", "allow_quota"}
         assert max(len(cell.source.splitlines()) for cell in cells) <= 15
     assert declared <= used
     for call in (node for node in ast.walk(code) if isinstance(node, ast.Call)):
@@ -84,14 +84,13 @@ def test_lab_4_does_the_homework_on_the_example_stack_and_removes_it(tmp_path, m
     checks = """
 results = pd.concat(run.table() for loads in runs.values() for run in loads)
 cpu = labkit.frames.side_by_side(runs).query("metric == 'cpu_percent' and workload == 'search-users'")
-scans = lab.tabulate_scans(runs)
 cpu = cpu.set_index("node")[["before", "after"]]
 assert len(results) == 4 and (results.requests_per_s > 0).all() and (results.errors == 0).all(), results
 assert set(cpu.index) == {"backend", "db-primary", "db-replica-1", "db-replica-2"}, cpu
-assert scans["before"].idxmax() == scans["after"].idxmin() == "db-primary", scans
 assert cpu.drop("backend").iloc[:, 0].idxmax() == cpu.drop("backend").iloc[:, 1].idxmin() == "db-primary", cpu
+losses = pd.concat({mode: run.audits() for mode, run in kills.items()}).droplevel(1)
 assert losses.acknowledged.min() > 0 == losses.lost["ANY 1"], losses
-stored = lab.open_runs()
+stored = job.open_runs()
 assert [run.id for run in (*stored[0]["after"], *stored[1].values(), *stored[2].values())] == [
     run.id for run in (*runs["after"], *limited.values(), *kills.values())
 ]
@@ -99,7 +98,7 @@ assert [run.id for run in (*stored[0]["after"], *stored[1].values(), *stored[2].
     project, notebook = f"lab-4-test-{os.getpid()}", nbformat.read(OWN_STACK, as_version=4)
     for cell in notebook.cells:  # leave alone an example that the developer has running
         cell.source = cell.source.replace("lab-4-example", project)
-        if "lab.find_backend(" in cell.source:  # the search must cost enough CPU for a quota, on a busy machine too
+        if "labkit.find_backend(" in cell.source:  # the search must cost enough CPU for a quota, on a busy machine too
             cell.source += "\nstack.primary().sql('DROP INDEX users_names');"
     monkeypatch.setenv("USERS", "7000")
     (port,) = local_ports.find_free_ports(1, 0, ["backend"])
@@ -117,7 +116,7 @@ assert [run.id for run in (*stored[0]["after"], *stored[1].values(), *stored[2].
     assert len(with_quota) == 2, re.findall("There is no load.*", nbformat.writes(executed))
     assert with_quota["series"].str.contains("CPU each").all()
     pictures = 7
-    assert images_in_exports(executed) == pictures + 1  # the hand-in omits the bars of the first loads
+    assert images_in_exports(executed) == pictures
     assert {"get-user, before", "search-users, after", "register, promoted node, ANY 1"} <= set(collected["series"])
     assert collected.query("series == 'register, async'")[["vus", "vus_of_run"]].iloc[0].tolist() == [20, 3]
     report = check_hand_in(tmp_path / "out.ipynb", pictures)
@@ -141,7 +140,9 @@ assert [run.id for run in (*stored[0]["after"], *stored[1].values(), *stored[2].
     assert "POST /user/register" in evidence
     assert "With a quota of" in finding
     assert f" users, after {format_number(with_quota['value'].iloc[1])}" in finding  # the chart
-    assert evidence.count("the lab undid this failover") == 1
+    assert re.search(r"\| get-user \| 0 \| (100|9\d) \|", evidence)  # the replicas' share of the table scans
+    assert evidence.count("This failover was then undone") == 1
+    assert len(re.findall(r"afterwards:\n--   replica\d, streaming", evidence)) == 2
     assert evidence.count("to a slot that does not exist") == 1
     assert "commits hang" not in report
     # JupyterLab hides a cell's outputs after the 50th. Each of the two experiments needs room for
@@ -178,7 +179,7 @@ def list_losses(report):
 def test_lab_4_deletes_nothing_without_consent_and_refuses_a_second_kill(tmp_path):
     notebook = nbformat.read(OWN_STACK, as_version=4)
     notebook.cells = [cell for cell in notebook.cells if "labkit.plots.side_by_side(" not in cell.source]  # saves time
-    (kill,) = (cell.source for cell in notebook.cells if "lab.check_loads(" in cell.source)
+    (kill,) = (cell.source for cell in notebook.cells if "job.prepare_kill(" in cell.source)
     blocked_promotion = f"""
 import pytest
 stack.replicas()[0].sql("SELECT pg_wal_replay_pause()")
@@ -189,15 +190,17 @@ stack.replicas()[0].sql("SELECT pg_wal_replay_resume()")
 def read_modes():
     return stack.replication_setup().loc[["synchronous_standby_names", "synchronous_commit"]].to_dict()
 
-original_modes = read_modes()
-with pytest.raises(KeyboardInterrupt), lab.plan_kill(stack, "ANY 1", runs, kills, writers, write_s):
-    stack.synchronous("ANY", 1)
-    raise KeyboardInterrupt
-assert read_modes() == original_modes
+original_modes, real_load = read_modes(), write_and_kill
 
-with lab.plan_kill(stack, "async", runs, kills, writers, write_s) as plan:  # as if the second had then failed
-    run_experiment(plan)
-first_kill = kills["async"].id
+def write_and_kill(primary, replicas, label):
+    if "ANY 1" in label:
+        raise KeyboardInterrupt
+    return real_load(primary, replicas, label)
+
+with pytest.raises(KeyboardInterrupt):
+    exec({kill!r})
+assert read_modes() == original_modes
+first_kill, write_and_kill = kills["async"].id, real_load
 """
     before_kills = nbformat.v4.new_code_cell(blocked_promotion, metadata={"tags": ["instructions"]})
     notebook.cells.insert([cell.source for cell in notebook.cells].index(kill), before_kills)
@@ -207,11 +210,11 @@ survivor = stack.primary()
 assert [node._read_undo_time() for node in stack.nodes] == [0, 0, 0]
 stack = labkit.compose(project)
 with pytest.raises(labkit.ClusterError, match="undo_failover"):
-    lab.check_stack(stack)
+    job.prepare_stack(stack)
+finished = [run.id for run in kills.values()]
 exec({kill!r})
 assert stack.primary().name == survivor.name
-restarted = labkit.StackLab(project, url, mode, allow_undo=False, example="")
-assert restarted.tabulate_losses(restarted.open_runs()[2]).equals(losses)
+assert [run.id for run in kills.values()] == [run.id for run in job.open_runs()[2].values()] == finished
 """
     with running(UNPUBLISHED, tmp_path / "stack", backend=True) as project:
         own = {"project": project.name, "check_reads": False, "move_reads_back": f"echo >>{tmp_path}/moves"}
@@ -219,7 +222,7 @@ assert restarted.tabulate_losses(restarted.open_runs()[2]).equals(losses)
     report = check_hand_in(tmp_path / "out.ipynb", 4)
     assert "its rows came back" in report
     assert "Warning: the wrong nodes served" in report
-    assert (tmp_path / "moves").read_text().count("\n") == 4  # the discovery, the first load, and two experiments
+    assert (tmp_path / "moves").read_text().count("\n") == 5  # the discovery, the first load, and three kills
     assert list_losses(report) == [(True, "freshest replica"), (False, "promoted node")]
 
 

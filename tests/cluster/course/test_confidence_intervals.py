@@ -95,7 +95,7 @@ def test_two_backends_need_no_first_loads_and_give_the_finding_the_table_and_the
     assert "got slower" in finding
     assert "took turns" in finding
     assert not re.search("drift|other conditions|served get-user", finding)
-    assert reads.tabulate_scans().to_numpy().tolist() == [[1, 0, 0, 1]] * 2
+    assert reads.tabulate_scans().to_numpy().tolist() == [[0, 100]] * 2
 
 
 def test_lone_primary_gets_first_loads_despite_before_url(lab_4, second):

@@ -67,4 +67,4 @@ def test_finished_lab_of_0_13_0_gives_its_report(lab_4, stack, took_turns):
     assert NO_QUOTA in finding
     assert f"lost 0 of {acknowledged:,} acknowledged rows with asynchronous replication" in finding
     assert list(names["job"].pool_reads(names["runs"])) == QUERIES
-    assert "Table scans per request" in capture_text(run_cell, "job.show_limits(", names)
+    assert "share of the table scans" in capture_text(run_cell, "job.show_limits(", names)

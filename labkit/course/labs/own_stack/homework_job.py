@@ -201,7 +201,7 @@ class HomeworkJob(StackJob):
                 plan = quota_loads.plan_load(stack, reads, users, self.parameters["duration_s"], step, earlier)
             except LabkitError as error:
                 reason = f"There is no load with a CPU quota {step} the move: {mask_text(error.reason)}."
-                print_notice(reason, in_hand_in=True)
+                print_notice(reason)  # the finding repeats it
         if step == "before":
             self._why_no_first_quota = reason
         step_runs.store_why_no_quota(runs.get(step, ()), reason)

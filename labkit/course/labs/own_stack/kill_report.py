@@ -17,14 +17,14 @@ from labkit.results.store import Run
 
 Evidence = tuple[pd.DataFrame, pd.DataFrame, str]
 """pg_stat_replication before a kill, the WAL positions after it, and the failover as Markdown, or "" without one."""
-_LOST_COMMITS_NOTE = "A failover's count of lost commits includes unacknowledged ones; the audit's does not."
 
 
 def show_kills(kills: RunsByName, evidence: Mapping[str, Evidence], modes: Sequence[str]) -> None:
     """Display the kills of `modes`, and a table that also has those of other modes."""
     from IPython.display import Markdown, display  # the slim distribution has no IPython
 
-    for number, mode in enumerate(mode for mode in modes if mode in kills):
+    described_faults = set[str]()
+    for mode in (mode for mode in modes if mode in kills):
         run = kills[mode]
         display(Markdown(f"## Killing the primary with {kill_finding.name_mode(mode)}\n\n{_describe_mode(run, mode)}"))
         if mode in evidence:
@@ -32,11 +32,12 @@ def show_kills(kills: RunsByName, evidence: Mapping[str, Evidence], modes: Seque
             display(Markdown("### `pg_stat_replication` in this mode"), replication)
             display(Markdown("### WAL positions after `docker kill` of the primary"), positions.rename_axis("replica"))
             if failover:
-                note = _LOST_COMMITS_NOTE if mode == "async" else ""
-                display(Markdown(f"### Failover\n\n{failover}\n\n{note}".rstrip()))
+                display(Markdown(f"### Failover\n\n{failover}"))
         heading = f"### Result with {format_quantity(run.parameter('vus', int), 'writer')}"
-        fault = _describe_disconnections(run) if number == 0 else ""  # both modes get the same fault
-        display(Markdown(f"{heading}\n\n{fault}".rstrip()), plot_acknowledged_writes(run, mode))
+        fault = "" if mode == "keep" else _describe_fault(run)
+        introduction = heading if fault in described_faults else f"{heading}\n\n{fault}"
+        described_faults.add(fault)
+        display(Markdown(introduction), plot_acknowledged_writes(run, mode))
         display(Markdown(f"{loss_report.describe_audit(run, mode)} {_describe_undo(run, kills)}".rstrip()))
     display(Markdown("## Acknowledged and lost rows"), loss_report.tabulate_losses(kills, modes))
 
@@ -61,15 +62,19 @@ def _describe_mode(run: Run, mode: str) -> str:
     return "\n".join(["```sql", f"-- on {primary.name}, and likewise on the replicas", *statements, "```"])
 
 
-def _describe_disconnections(run: Run) -> str:
-    """Say how the replicas lost their connections during a write load; "" if all of them kept streaming."""
+def _describe_fault(run: Run) -> str:
+    """Say how the replicas lost their connections during a write load, and name those that kept streaming."""
     clauses = []
     if disconnected := _list_targets(run, "disconnect"):
         order = " and then ".join(disconnected)
         clauses.append(f"disconnected {order}, by setting `primary_slot_name` to a slot that does not exist")
     if stopped := _list_targets(run, "stop"):
         clauses.append(f"stopped {join_with_and(stopped)}")
-    return f"To cause replication lag, the lab {', and '.join(clauses)}." if clauses else ""
+    sentences = [f"To cause replication lag, the lab {', and '.join(clauses)}."] if clauses else []
+    replicas = [node.name for node in run.record.nodes if node.role == "replica"]
+    if streaming := [name for name in replicas if name not in (*disconnected, *stopped)]:
+        sentences.append(f"**Warning: {join_with_and(streaming)} kept streaming until the kill.**")
+    return " ".join(sentences)
 
 
 def _list_targets(run: Run, verb: str) -> list[str]:

@@ -23,7 +23,7 @@ from labkit.course.labs.own_stack import step_runs
 from labkit.course.labs.own_stack.quota_loads import get_quota
 from labkit.course.labs.own_stack.step_runs import READ_TARGETS, Pair, Reads, get_load_facts, get_primary_name
 from labkit.errors import RunNotFound
-from labkit.kit.backend.read_check import NO_NODE, SERVED_BY
+from labkit.kit.backend.read_check import NO_NODE, NODE_GROUPS, SERVED_BY
 from labkit.results.store import Run
 
 _FEW_REQUESTS = 100  # Below this, a single request changes the result by over 1 %.
@@ -113,11 +113,13 @@ class ReadComparison:
         )
 
     def tabulate_scans(self) -> pd.DataFrame:
-        """Return the table scans per request that `check_reads` counted on the primary and the replicas."""
-        columns = {}
-        for (step, runs), nodes in itertools.product(self.shown_pair.items(), READ_TARGETS.values()):
-            columns[f"{step}: {nodes}"] = get_load_facts(runs[self.queries[0]], step).get(nodes, {})
-        return pd.DataFrame(columns, index=pd.Index(self.queries, name="query")).dropna(axis="columns")
+        """Return the replicas' share of each query's table scans in `check_reads`, in percent, by step."""
+        shares = {}
+        for step, runs in self.shown_pair.items():
+            facts = get_load_facts(runs[self.queries[0]], step)
+            scans = pd.DataFrame({nodes: facts.get(nodes, {}) for nodes in NODE_GROUPS}, self.queries, dtype=float)
+            shares[step] = 100 * scans["replicas"] / scans.sum(axis="columns")
+        return pd.DataFrame(shares).rename_axis("query")
 
     def chart(self, with_quota: Mapping[str, Run] | None = None) -> Chart:
         """Chart each query's throughput and latency, and those of the loads `with_quota`, which are given by step."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+import pandas as pd
+
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.summaries.html import render_inline_code
@@ -22,8 +24,9 @@ _QUOTA_NOTE = (
 
 def build_limits(reads: ReadComparison, with_quota: Mapping[str, Run]) -> list[CellOutput]:
     """Render the table scans, the limits of the first pair of loads, and the result of those with a CPU quota."""
-    scans, limits = reads.tabulate_scans(), ReadLimits(reads.shown_pair)
-    outputs = [build_html_output(tag("h3", "Table scans per request"))]
+    scans = reads.tabulate_scans().map(lambda share: "no scans" if pd.isna(share) else f"{share:.0f}")
+    limits = ReadLimits(reads.shown_pair)
+    outputs = [build_html_output(tag("h3", "The replicas' share of the table scans, %"))]
     outputs.append(CellOutput({"text/html": scans.to_html(), "text/plain": scans.to_string()}))
     pair = f" of pair 1 of {len(reads.pairs)}" if len(reads.pairs) > 1 else ""
     outputs.append(build_html_output(tag("h3", f"The limits{pair}")))

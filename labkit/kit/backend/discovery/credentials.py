@@ -116,7 +116,7 @@ def _check_get_user(discovery: Discovery, session: HttpApi, retry_s: float) -> N
     path = api.fill(api.get_path)
     is_one_profile = "{" not in path
     first, last = api.users.head(1), api.users.drop_duplicates(api.users.columns[0]).tail(1)
-    logins = [fields for fields in (*first.to_dict("records"), api.new_user) if fields]
+    logins: list[dict[Any, Any]] = [*first.to_dict("records"), *([api.new_user] if api.new_user else [])]
     # A path that the user has given, such as /user/me, may belong to a user whom labkit does not know.
     may_be_other = is_one_profile and "get_path" in api.given
     for row in (first, last):
