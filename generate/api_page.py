@@ -56,7 +56,7 @@ CLASSES = (
     DocumentedClass(ComposeCluster, "stack"),
     DocumentedClass(ServiceContainer, "container", set(dir(ServiceContainer)) - {"kill", "start", "stop"}),
     DocumentedClass(labkit.Node, "node"),
-    DocumentedClass(HttpApi, "api"),
+    DocumentedClass(HttpApi, "api", ("has_login", "has_same_session")),
     DocumentedClass(ApiRequest, "request", ("prepare_for_load",)),
     DocumentedClass(ApiResponse, "response"),
     DocumentedClass(labkit.Backend, "backend"),

@@ -293,23 +293,44 @@ def _validate_arguments(
     if has_default_processes:
         values["processes"] = AUTO
     options = _build_options(HttpLoadTestOptions if api else LoadTestOptions, values, executor, problems)
+    request = ValidatedLoadTest(cluster, options, {}, seeded, executor, label, note, api, queries, live)
     if api:
-        connections = options.connections if "connections" in given else http_arguments.choose_connection_count(options)
-        options = options.model_copy(update={"workload": next(iter(api.values())).name, "connections": connections})
-        if "warmup_s" not in given:
-            options = options.model_copy(update={"warmup_s": http_arguments.choose_warmup_s(options, api)})
-        backends = _build_api_targets(api, targets, connections)
-        request = ValidatedLoadTest(cluster, options, backends, None, executor, label, note, api, queries, live)
-        return replace(request, http_workload=workload)
-    options = _fit_connections(cluster, options, on, targets, is_default="connections" not in given)
-    if has_default_processes:
+        return _complete_http_load(replace(request, http_workload=workload), targets, given)
+    request = replace(request, has_default_processes=has_default_processes)
+    return _complete_sql_load(request, roles, on, targets, given, in_background=in_background)
+
+
+def _complete_http_load(
+    request: ValidatedLoadTest, targets: Mapping[str, list[Node]], given: Mapping[str, Any]
+) -> ValidatedLoadTest:
+    """Add the workload's name, the default connections and warm-up, and an arm for each backend."""
+    options, api = request.options, request.api_arms
+    connections = options.connections if "connections" in given else http_arguments.choose_connection_count(options)
+    options = options.model_copy(update={"workload": next(iter(api.values())).name, "connections": connections})
+    if "warmup_s" not in given:
+        options = options.model_copy(update={"warmup_s": http_arguments.choose_warmup_s(options, api)})
+    return replace(request, options=options, serving=_build_api_targets(api, targets, connections))
+
+
+def _complete_sql_load(
+    request: ValidatedLoadTest,
+    roles: Mapping[str, str | None],
+    on: Targets,
+    targets: Mapping[str, list[Node]],
+    given: Mapping[str, Any],
+    *,
+    in_background: bool,
+) -> ValidatedLoadTest:
+    """Fit the connections and generators, add an arm for each target, and check the nodes' max_connections."""
+    cluster = request.cluster
+    options = _fit_connections(cluster, request.options, on, targets, is_default="connections" not in given)
+    if request.has_default_processes:
         options = _limit_default_generators(options)
     serving = _build_arms(cluster, roles, targets, options, follows_failover=in_background and on == "primary")
     check_connection_counts(options, serving)
-    query_nodes = [query.node or cluster.primary() for query in queries]
+    query_nodes = [query.node or cluster.primary() for query in request.sampled_queries]
     check_sampled_query_connections(options, serving, query_nodes, interleaved=options.interleaves_arms)
-    request = ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, {}, queries, live)
-    return replace(request, has_default_processes=has_default_processes)
+    return replace(request, options=options, serving=serving)
 
 
 def _build_options(

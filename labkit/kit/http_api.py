@@ -133,6 +133,16 @@ def _validate_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
     return texts
 
 
+def _check_login_options(token: object, scheme: object, cookies: object) -> None:
+    problems = [] if isinstance(scheme, str | None) else ['scheme: expected a word such as "Token", or "" for none']
+    if cookies not in (True, False):
+        problems.append("cookies: expected True or False; pass your own in labkit.http(headers={'Cookie': …})")
+    elif token is None and not cookies:
+        problems.append("token=None and cookies=False leave nothing to authenticate with; omit one of them")
+    if problems:
+        raise BadInput(problems)
+
+
 @dataclass(eq=False, repr=False)
 class HttpApi:
     """An HTTP API and the headers of all its requests; from `labkit.http`."""
@@ -182,13 +192,7 @@ class HttpApi:
         Each load repeats the last login, so a token must outlast only one load. The earlier session stays if that login
         fails, or while another load uses it.
         """
-        problems = [] if isinstance(scheme, str | None) else ['scheme: expected a word such as "Token", or "" for none']
-        if cookies not in (True, False):
-            problems.append("cookies: expected True or False; pass your own in labkit.http(headers={'Cookie': …})")
-        elif token is None and not cookies:
-            problems.append("token=None and cookies=False leave nothing to authenticate with; omit one of them")
-        if problems:
-            raise BadInput(problems)
+        _check_login_options(token, scheme, cookies)
         # A server that receives the previous session's cookie may not set it again.
         api = replace(service or self, _cookies={})
         template = api._compile(TemplateCompiler(), "POST", path, _validate_headers(headers), json, data)
@@ -207,14 +211,26 @@ class HttpApi:
         secrets = [*template.list_secrets(), *list_cookie_secrets(received)]
         earlier_headers = self._headers_before_login if path == self._last_login.get("path") else self._headers
         if token is not None and (value := _read_login_token(response, str(token), kept, secrets)):
-            if scheme or token_header.lower() == "authorization":
-                value = logins.format_authorization(value, scheme)
-            others = {name: text for name, text in self._headers.items() if name.lower() != token_header.lower()}
-            self._headers = others | _validate_headers({token_header: value})
+            self._set_token(token_header, value, scheme)
         self._cookies, self._login_secrets, self._headers_before_login = kept, secrets, earlier_headers
         self._last_login = {"path": path, "json": json, "data": data, "headers": headers, "service": service}
         self._last_login |= {"token": token, "scheme": scheme, "token_header": token_header, "cookies": cookies}
         return self
+
+    def _set_token(self, header: str, token: str, scheme: str | None) -> None:
+        """Send a token with all requests, in place of any earlier value of its header."""
+        if scheme or header.lower() == "authorization":
+            token = logins.format_authorization(token, scheme)
+        others = {name: text for name, text in self._headers.items() if name.lower() != header.lower()}
+        self._headers = others | _validate_headers({header: token})
+
+    def has_login(self) -> bool:
+        """Return whether `login` has succeeded."""
+        return bool(self._last_login)
+
+    def has_same_session(self, other: HttpApi) -> bool:
+        """Return whether another API sends the same headers and cookies."""
+        return (self._headers, self._cookies) == (other._headers, other._cookies)
 
     def repeat_login(self) -> None:
         """Repeat the last `login`, if there was one, without sending its token. Raises BadInput if it is refused."""

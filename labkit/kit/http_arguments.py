@@ -23,7 +23,7 @@ _EXPECTED_ARMS = (
     'to compare nodes, pass one workload and a dict as `on`, such as on={"primary": "primary", "replicas": "replicas"}'
 )
 _OPEN_LOOP_CONNECTIONS = (32, 1000)
-_WARMUP_SHARE, _MAX_WARMUP_S = 0.25, 5.0
+_SETTLING_SHARE, MAX_SETTLING_S = 0.25, 5.0
 _MAX_WORKLOAD_NAME_LENGTH = 60
 _MAX_ARM_NAME_LENGTH = 40
 
@@ -133,7 +133,12 @@ def choose_warmup_s(p: OfferedLoadParameters, arms: Mapping[str, ApiWorkload]) -
     is_plain = len(arms) == 1 and p.rounds == 1 and not p.stages
     if not is_plain or any(workload.writes for workload in arms.values()):
         return p.warmup_s
-    return max(p.warmup_s, min(_WARMUP_SHARE * p.duration_s, _MAX_WARMUP_S))
+    return max(p.warmup_s, choose_settling_s(p.duration_s))
+
+
+def choose_settling_s(duration_s: float) -> float:
+    """Return the seconds that a backend's pools and the servers' caches get to fill before a load of `duration_s`."""
+    return min(_SETTLING_SHARE * duration_s, MAX_SETTLING_S)
 
 
 def choose_connection_count(p: OfferedLoadParameters) -> int:

@@ -28,7 +28,7 @@ def renew_logins(requests: Sequence[ApiRequest]) -> Iterator[None]:
 
 def may_log_in_again(api: HttpApi) -> bool:
     """Return whether an API has a login that no load is using. A backend may allow each user only one session."""
-    return bool(api._last_login) and api not in _APIS_UNDER_LOAD
+    return api.has_login() and api not in _APIS_UNDER_LOAD
 
 
 def _renew_login(api: HttpApi, reads: Sequence[ApiRequest]) -> None:
@@ -36,8 +36,9 @@ def _renew_login(api: HttpApi, reads: Sequence[ApiRequest]) -> None:
     earlier = copy.copy(api)
     with contextlib.suppress(LabkitError):
         api.repeat_login()
-        is_same_session = (api._headers, api._cookies) == (earlier._headers, earlier._cookies)
-        if is_same_session or not reads or becomes_true_within(lambda: reads[0].send().ok, _REPLICATION_S):
+        if api.has_same_session(earlier) or not reads:
+            return
+        if becomes_true_within(lambda: reads[0].send().ok, _REPLICATION_S):
             return
         earlier_read = copy.copy(reads[0])
         earlier_read.api = earlier

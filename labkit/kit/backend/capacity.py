@@ -13,6 +13,7 @@ from http import HTTPStatus
 from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.backend.probe import Probe, run_probe
 from labkit.kit.http_api import ApiRequest
+from labkit.kit.http_arguments import MAX_SETTLING_S, choose_settling_s
 from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
 from labkit.results.store import Run
 
@@ -23,7 +24,6 @@ _PROBE_USERS = (4, 16, 64, 256)
 _PROBE_S = 1.0
 _MIN_GROWTH = 1.5  # A backend is saturated if four times the users raise its throughput by less than this factor.
 _WARM_UP_USERS = 16
-_SETTLING_SHARE, _MAX_SETTLING_S = 0.25, 5.0
 _LATENCY_SHARE = 1 / 20  # of a load's duration; with a longer latency, the load's end distorts its figures
 _MIN_USERS = 8  # enough to keep two replicas busy
 
@@ -39,7 +39,7 @@ class UserLimit:
 
 def warm_up(request: ApiRequest, vus: int, duration_s: float) -> None:
     """Send a request concurrently, so that the backend's pools and the servers' caches fill before a probe."""
-    run_probe(request, min(vus, _WARM_UP_USERS), _choose_settling_s(duration_s))
+    run_probe(request, min(vus, _WARM_UP_USERS), choose_settling_s(duration_s))
 
 
 def choose_users(requests: Sequence[ApiRequest], duration_s: float) -> int:
@@ -101,23 +101,19 @@ def _has_too_many_failures(probe: Probe) -> bool:
 
 def suggest_users(requests_per_s: float, duration_s: float) -> int:
     """Return a number of users whose latency is short beside both the timeout and the load."""
-    minimum = min(_MIN_USERS, requests_per_s * _choose_settling_s(duration_s))
+    minimum = min(_MIN_USERS, requests_per_s * choose_settling_s(duration_s))
     return _round_down(max(minimum, requests_per_s * _choose_latency_s(duration_s)))
 
 
 def suggest_fewer_users(run: Run) -> int:
     """Return the users to try after an overload: at most half, and no more than the backend served at once."""
     figures = run.table().fillna({"p50_ms": 0}).iloc[0]
-    served_at_once = figures["requests_per_s"] * min(figures["p50_ms"] / 1000, _MAX_SETTLING_S)
+    served_at_once = figures["requests_per_s"] * min(figures["p50_ms"] / 1000, MAX_SETTLING_S)
     return _round_down(min(served_at_once, run.parameter("vus", int) / 2))
 
 
 def _choose_latency_s(duration_s: float) -> float:
-    return min(_LATENCY_SHARE * duration_s, _MAX_SETTLING_S)
-
-
-def _choose_settling_s(duration_s: float) -> float:
-    return min(_SETTLING_SHARE * duration_s, _MAX_SETTLING_S)
+    return min(_LATENCY_SHARE * duration_s, MAX_SETTLING_S)
 
 
 def _round_down(users: float) -> int:
