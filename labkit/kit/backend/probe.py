@@ -64,12 +64,6 @@ def run_probe(request: ApiRequest, users: int, duration_s: float) -> Probe:
     return Probe(users, max(overall_rate, rate_until_deadline), len(times) + failures[NO_RESPONSE], failures)
 
 
-class _KeepAliveConnection(BlockingHttpConnection):
-    @property
-    def is_reusable(self) -> bool:
-        return not self._server_closes
-
-
 class _ProbeClient:
     """The state that all users of a probe share. The constructor raises BadInput if the server cannot be reached."""
 
@@ -126,7 +120,7 @@ class _ProbeClient:
                 if isinstance(error, TimeoutError):  # Otherwise the server has closed a keep-alive connection.
                     raise
 
-    def _connect(self) -> _KeepAliveConnection:
+    def _connect(self) -> BlockingHttpConnection:
         with contextlib.ExitStack() as on_failure:
             sock = on_failure.enter_context(socket.socket(self._family))
             sock.settimeout(_TIMEOUT_S)
@@ -135,9 +129,9 @@ class _ProbeClient:
             if self._tls:
                 sock = self._tls.wrap_socket(sock, server_hostname=self._host)
             on_failure.pop_all()
-        return _KeepAliveConnection(sock)
+        return BlockingHttpConnection(sock)
 
-    def _send_request(self, connection: _KeepAliveConnection) -> None:
+    def _send_request(self, connection: BlockingHttpConnection) -> None:
         """Send the request with a random row, and record its response. Raises OSError."""
         request = self._request
         rows, numbers = [random.randrange(request.template.row_count)], [b"%d" % next(self._numbers)]

@@ -1,7 +1,7 @@
 """Requests that cost PostgreSQL needlessly much: a scan of a large table, or a new connection.
 
-The figures come from `read_check`, which sends each request alone. Unlike a load's, they are not distorted by requests
-that time out. Lab 4 stores them with each step's loads.
+The figures come from `table_scans`, which sends each request alone. Unlike a load's, they are not distorted by requests
+that time out.
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from labkit._internal.number_formatting import format_number, join_with_and
-from labkit.kit.backend.read_check import COUNTED_ROWS, MIN_SCANNED_ROWS, SCANNED_ROWS, SESSIONS
+from labkit.kit.backend.table_scans import COUNTED_ROWS, MIN_SCANNED_ROWS, SCANNED_ROWS, SESSIONS
 
 FactsByStep = Mapping[str, Mapping[str, Any]]
+"""The columns of `check_reads` by step. A step is a phrase that follows a cost which other steps lack."""
 _MIN_SESSIONS = 0.7  # below 1, because a window's last sessions can be reported in the next one
 
 
@@ -61,4 +62,4 @@ def _select_costs(facts: FactsByStep, counter: str, minimum: float) -> dict[str,
 
 
 def _name_only_step(by_step: Mapping[str, float], facts: FactsByStep) -> str:
-    return "" if len(by_step) == len(facts) else f" {next(iter(by_step))} the move"
+    return "" if len(by_step) == len(facts) else f" {next(iter(by_step))}"

@@ -12,9 +12,9 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.compose.separate_servers import REPLICA_ADVICE
 from labkit.errors import BadInput, Declined
-from labkit.kit.backend import read_check, request_costs, waiting
+from labkit.kit.backend import request_costs, table_scans, waiting
 from labkit.kit.backend.discovery.backend_api import describe_request
-from labkit.kit.backend.read_check import SERVED_BY
+from labkit.kit.backend.table_scans import SERVED_BY
 from labkit.kit.http_api import ApiRequest
 
 _SKIP_CHECK = make_text_remedy(
@@ -48,23 +48,23 @@ def check_reads(
     Raises Declined unless the nodes `on` serve every request, or with `stop=False` warns.
     """
     problems = waiting.list_argument_problems(stack, stop=stop)
-    if on not in (None, *read_check.NODE_GROUPS):
+    if on not in (None, *table_scans.NODE_GROUPS):
         problems.append(f'on: expected "primary", "replicas" or None, not {on!r:.60}')
     reads = waiting.list_reads(requests, problems)
     if len({request.name for request in reads}) < len(reads):
         raise BadInput("requests: they go to several backends; check each backend in a call of its own")
     waiting.wait_for_backend(reads)
-    table = read_check.measure_requests(stack, reads)
+    table = table_scans.measure_requests(stack, reads)
     if on and (table[SERVED_BY] != on).any():
         error = _explain_wrong_nodes(table[table[SERVED_BY] != on], on, reads[0].api.origin.url)
         if stop:
             raise error
         print_notice(f"Warning: {error.reason}", in_hand_in=True)
-    table = read_check.add_row_counts(stack, reads, table)
+    table = table_scans.add_row_counts(stack, reads, table)
     for sentence in request_costs.describe_costs({"": {str(name): table[name].to_dict() for name in table}}):
         print_notice(sentence)
     table["request"] = [describe_request(request) for request in reads]
-    return table[["request", SERVED_BY, *read_check.NODE_GROUPS, *read_check.COSTS]].rename_axis("query")
+    return table[["request", SERVED_BY, *table_scans.NODE_GROUPS, *table_scans.COSTS]].rename_axis("query")
 
 
 def _explain_wrong_nodes(wrong: pd.DataFrame, on: str, url: str) -> Declined:
@@ -73,7 +73,7 @@ def _explain_wrong_nodes(wrong: pd.DataFrame, on: str, url: str) -> Declined:
         for row in wrong.itertuples()
     ]
     reason = "\n".join(["the wrong nodes served these queries:", *rows, f"The {on} must serve each query"])
-    if any(map(read_check.is_separate_server, wrong[SERVED_BY])):
+    if any(map(table_scans.is_separate_server, wrong[SERVED_BY])):
         reason += f". A separate server is not in the cluster: {REPLICA_ADVICE}"
     move = make_text_remedy(f"make the backend at {url} read from the {on}, or remove that query from the reads")
     return Declined(reason, remedy=[move, _SKIP_CHECK])

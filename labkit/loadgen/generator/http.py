@@ -454,12 +454,17 @@ class BaseHttpConnection(ConnectionSlot):
 
 
 class BlockingHttpConnection(BaseHttpConnection):
-    """An open connection for one request outside a load. It parses and limits the response as a load does."""
+    """An open connection for requests outside a load. It parses and limits the response as a load does."""
 
     def __init__(self, sock: socket.socket) -> None:
         super().__init__(sock.family, None, {})
         self._adopt_socket(sock)
         self._headers = {}  # Keep the headers of a successful response too.
+
+    @property
+    def is_reusable(self) -> bool:
+        """Whether the server keeps the connection open after its last response."""
+        return not self._server_closes
 
     def fetch_response(self, request: bytes, timeout_s: float) -> tuple[int, list[tuple[bytes, bytes]], bytes]:
         """Send a request, and return the status, the headers and the body. Raises OSError."""

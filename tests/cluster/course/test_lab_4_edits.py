@@ -21,7 +21,7 @@ from fixtures.lab_4_cells import (
 import labkit
 from labkit.course.labs.own_stack import kill_plan
 from labkit.course.provenance import kernel_page
-from labkit.kit.backend import read_check
+from labkit.kit.backend import table_scans
 from labkit.kit.measuring.notebook_runs import SERIES_NAMES
 
 pytestmark = pytest.mark.usefixtures("lab_data")
@@ -68,14 +68,14 @@ def test_query_that_is_replaced_after_the_first_loads_is_named_and_left_out(lab_
 
 
 def test_answer_names_an_own_query_that_stays_on_the_primary(lab_4, monkeypatch):
-    measure = read_check.measure_requests
+    measure = table_scans.measure_requests
 
     def keep_friends(*arguments):
         table = measure(*arguments)
         table.loc["friends", ["primary", "replicas", "served_by"]] = [1.0, 0.0, "primary"]
         return table
 
-    monkeypatch.setattr(read_check, "measure_requests", keep_friends)
+    monkeypatch.setattr(table_scans, "measure_requests", keep_friends)
     run_cell(FIRST_LOADS, names := lab_4.start(WITH_FRIENDS))
     with pytest.raises(labkit.ClusterError, match=r"(?s)friends: primary.*remove that query"):
         run_cell(LATER_LOADS, names)

@@ -60,7 +60,7 @@ def test_more_usable_connections_to_the_serving_nodes_are_reported(loads, on, co
     reads = ReadComparison([{"before": {"script": loads["primary", 4]}, "after": {"script": loads[on, count]}}])
     text = reads.describe_added_connections()
     assert f"from 4 to {count} " in text if is_reported else not text
-    assert ("table scans do not show" in reads._doubt_move()) == (on == "primary")
+    assert ("table scans do not show" in reads._describe_unmoved()) == (on == "primary")
 
 
 def test_the_subtitle_of_the_chart_gives_the_users_only_if_all_bars_share_them(loads):

@@ -12,7 +12,7 @@ from fixtures.route_backend import serve_routes
 
 import labkit
 from labkit.errors import Declined
-from labkit.kit.backend import read_check, request_costs
+from labkit.kit.backend import request_costs, table_scans
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 ROWS = 30_000
@@ -38,7 +38,7 @@ def backend():
 def short_windows(monkeypatch):
     """Shorten the waits, which suffices for a session that ends, and so reports its scans at once."""
     for name, seconds in {"_WINDOW_S": 0.3, "_COUNT_S": 0.3, "_IDLE_REPORT_S": 1.5}.items():
-        monkeypatch.setattr(read_check, name, seconds)
+        monkeypatch.setattr(table_scans, name, seconds)
 
 
 def execute_in_new_session(servers, statement):
@@ -83,7 +83,7 @@ def test_rows_of_a_walk_along_the_primary_key_are_counted(servers, backend):
 
 @pytest.mark.usefixtures("short_windows")
 def test_reads_on_the_wrong_nodes_are_refused_before_the_count(servers, search, monkeypatch):
-    monkeypatch.setattr(read_check, "_count_scanned_rows", lambda *_: pytest.fail("the rows were counted"))
+    monkeypatch.setattr(table_scans, "_count_scanned_rows", lambda *_: pytest.fail("the rows were counted"))
     with pytest.raises(Declined, match="wrong nodes"):
         labkit.check_reads(servers, [search], on="replicas")
 
@@ -108,13 +108,13 @@ def test_a_table_scan_and_a_connection_for_each_request_are_blamed_on_the_right_
 def test_scanned_rows_are_stated_only_if_counted_and_are_not_averaged():
     (estimated,) = request_costs.describe_costs({"before": {"scanned_rows": {"search-users": 40_000.0}}})
     assert "40,000" not in estimated
-    rows = {"before": 150_000.0, "after": 20_000.0}
+    rows = {"before the move": 150_000.0, "after the move": 20_000.0}
     facts = {step: {key: {"search-users": rows[step]} for key in ("scanned_rows", "counted_rows")} for step in rows}
     assert "20,000 to 150,000 rows" in next(request_costs.describe_costs(facts))
-    assert "large table before the move" in next(request_costs.describe_costs(facts | {"after": {}}))
+    assert "large table before the move" in next(request_costs.describe_costs(facts | {"after the move": {}}))
 
 
 @pytest.mark.quick
 def test_late_reports_of_a_search_are_not_blamed_on_the_next_request():
     windows = [pd.Series({"scanned_rows": rows}) for rows in (90_000.0, 40_000.0, 0.0)]
-    assert read_check._combine_windows(windows)["scanned_rows"] == 0
+    assert table_scans._combine_windows(windows)["scanned_rows"] == 0

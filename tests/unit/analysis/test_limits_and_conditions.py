@@ -14,7 +14,7 @@ from labkit.analysis.summaries.run_conditions import describe_virtual_machine
 from labkit.clusters.providers.docker.container_limits import parse_cpuset
 from labkit.course.labs.own_stack import step_runs
 from labkit.course.labs.own_stack.read_limits import ReadLimits
-from labkit.kit.backend.read_check import SESSIONS
+from labkit.kit.backend.table_scans import SESSIONS
 from labkit.results.schema import ServerRoleAndSettings
 from labkit.results.schema.run_record import ContainerExit, ContainerLimits
 

@@ -1,1 +1,1 @@
-"""Lab 4: the homework on the user's own Compose project. The notebook uses it through `stack_lab.StackLab`."""
+"""The jobs of the labs on a Compose project, and lab 4's checks and report. Start reading at homework_job.py."""

@@ -1,4 +1,4 @@
-"""The example Compose project that lab 4 measures by default."""
+"""The example Compose project that labs 4 and 6 measure by default."""
 
 from __future__ import annotations
 
@@ -112,5 +112,5 @@ def _remove_example_of_ended_lab(project: str) -> None:
     reservation.remove_markers("docker", project, "containers")
 
 
-if __name__ == "__main__":  # the guard of lab 4, whose example starts afresh each time and so has no data to keep
+if __name__ == "__main__":  # the guard of labs 4 and 6, whose example starts afresh and so has no data to keep
     reservation.run_guard_action(*sys.argv[1:], down=_remove_example_of_ended_lab)

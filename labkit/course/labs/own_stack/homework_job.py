@@ -20,7 +20,7 @@ from labkit.course.labs.own_stack.stack_job import StackJob
 from labkit.course.labs.own_stack.step_runs import READ_TARGETS, Reads, RunsByName, StoredRuns
 from labkit.course.provenance.kernel_page import warn_if_outdated
 from labkit.errors import BadInput, LabkitError
-from labkit.kit.backend import failed_requests, read_check, waiting
+from labkit.kit.backend import failed_requests, table_scans, waiting
 from labkit.kit.backend.backend import Backend
 from labkit.kit.backend.discovery import backend_ports
 from labkit.kit.backend.discovery.backend_api import mask_text
@@ -121,7 +121,7 @@ class HomeworkJob(StackJob):
         """Return whether the first loads measured a lone primary whose replicas now serve, and if so record them."""
         if not stored or len(stored[0].record.nodes) > 1:
             return False
-        if "replicas" not in set(read_check.measure_requests(stack, reads)[read_check.SERVED_BY]):
+        if "replicas" not in set(table_scans.measure_requests(stack, reads)[table_scans.SERVED_BY]):
             return False
         day = step_runs.get_start(stored[0]).partition("T")[0]
         print_notice(f"The loads before the move ran on {day}, when the stack had no replica.", in_hand_in=True)

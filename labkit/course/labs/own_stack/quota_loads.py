@@ -14,7 +14,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.course.labs.own_stack.step_runs import READ_TARGETS, get_primary_name
 from labkit.errors import Declined
-from labkit.kit.backend import capacity, read_check, waiting
+from labkit.kit.backend import capacity, table_scans, waiting
 from labkit.kit.backend.probe import Probe, run_probe
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.measuring.notebook_runs import record_after_cell
@@ -34,8 +34,8 @@ def plan_load(
 ) -> dict[str, Any]:
     """Plan a step's load with a quota; `earlier` is the last one before the move. Raises Declined if useless."""
     waiting.wait_for_backend(reads)
-    checks = read_check.measure_requests(stack, reads)
-    served_by = set(checks[read_check.SERVED_BY]) & set(read_check.NODE_GROUPS)
+    checks = table_scans.measure_requests(stack, reads)
+    served_by = set(checks[table_scans.SERVED_BY]) & set(table_scans.NODE_GROUPS)
     if wrong := served_by - {READ_TARGETS[step]}:
         if step == "before" and earlier and len(earlier.record.nodes) == 1:  # like the first loads of a lone primary
             record_after_cell(earlier)
@@ -43,7 +43,7 @@ def plan_load(
         raise Declined(f"the {wrong.pop()} served the reads")
     if step == "after" and earlier:
         return _plan_repetition(earlier, reads)
-    plan = _plan_from_probes(stack, reads, users, duration_s, checks[read_check.LATENCY_S].to_dict())
+    plan = _plan_from_probes(stack, reads, users, duration_s, checks[table_scans.LATENCY_S].to_dict())
     with stack.cpu_quota(plan["cpus"]):  # An engine that refuses the limit must not stop the lab.
         return plan
 

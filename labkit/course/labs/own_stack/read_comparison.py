@@ -23,7 +23,7 @@ from labkit.course.labs.own_stack import step_runs
 from labkit.course.labs.own_stack.quota_loads import get_quota
 from labkit.course.labs.own_stack.step_runs import READ_TARGETS, Pair, Reads, get_load_facts, get_primary_name
 from labkit.errors import RunNotFound
-from labkit.kit.backend.read_check import NO_NODE, NODE_GROUPS, SERVED_BY
+from labkit.kit.backend.table_scans import NO_NODE, NODE_GROUPS, SERVED_BY
 from labkit.results.store import Run
 
 _FEW_REQUESTS = 100  # Below this, a single request changes the result by over 1 %.
@@ -91,7 +91,8 @@ class ReadComparison:
     @cached_property
     def finding(self) -> read_finding.Finding:
         """The answer and the lines on the reads, as in lab 1. Lab 4 names the limits in a line of its own."""
-        return read_finding.describe_reads(self._title_runs(self.queries), names_limits=False, doubt=self._doubt_move())
+        runs = self._title_runs(self.queries)
+        return read_finding.describe_reads(runs, names_limits=False, doubt=self._describe_unmoved())
 
     def _list_wrong_nodes(self) -> Iterator[tuple[str, str, str]]:
         """Yield the query, the step and the serving nodes wherever `check_reads` found others than the step's."""
@@ -101,7 +102,7 @@ class ReadComparison:
                 (query, step, served_by[query]) for query in self.queries if served_by.get(query, target) != target
             )
 
-    def _doubt_move(self) -> str:
+    def _describe_unmoved(self) -> str:
         """Say in a clause which reads the table scans do not show to have moved; "" if all have."""
         if not (unmoved := dict.fromkeys(query for query, _, _ in self._list_wrong_nodes())):
             return ""

@@ -26,7 +26,8 @@ class ReadLimits:
         queries = next(iter(runs_by_step.values()))
         self._runs = {(query, step): runs[query] for query in queries for step, runs in runs_by_step.items()}
         self._usages = {(query, step): _select_usage(run, step) for (query, step), run in self._runs.items()}
-        self._facts = {step: get_load_facts(runs[next(iter(queries))], step) for step, runs in runs_by_step.items()}
+        first = next(iter(queries))
+        self._facts = {f"{step} the move": get_load_facts(runs[first], step) for step, runs in runs_by_step.items()}
         self._limits = {key: find_saturation(usage) for key, usage in self._usages.items()}
 
     @property
