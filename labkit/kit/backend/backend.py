@@ -137,7 +137,8 @@ class Backend:
 
         Call this after CREATE INDEX. A session whose prepared statement has switched to a generic plan keeps to generic
         plans, which cannot use a B-tree index for `LIKE $1`. The backend's sessions are those with the role, address
-        and application_name of one that is busy during the search. Raises BadInput if the backend does not reconnect.
+        and application_name of one that is busy during the search, except for psql, pgAdmin and similar tools. Behind a
+        pooler, they are the pooler's. Raises BadInput if the backend does not reconnect.
         """
         waiting.wait_for_backend([self.search])
         statements.end_pooled_sessions(stack, self.search)

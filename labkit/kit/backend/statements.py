@@ -29,10 +29,12 @@ _ACTIVE = """
 SELECT query FROM pg_stat_activity
 WHERE state = 'active' AND backend_type = 'client backend' AND datname = current_database()
     AND pid <> pg_backend_pid()"""
+# These tools may poll while the backend is busy, as psql does with \watch. Their sessions may hold temporary tables.
 _END_POOLED_SESSIONS = """
 WITH sessions AS (
     SELECT pid, state, state_change, (usename, client_addr, application_name)::text AS client FROM pg_stat_activity
-    WHERE backend_type = 'client backend' AND datname = current_database() AND pid <> pg_backend_pid())
+    WHERE backend_type = 'client backend' AND datname = current_database() AND pid <> pg_backend_pid()
+        AND application_name !~* '^(psql|pgcli|pgAdmin|DBeaver|DataGrip|Patroni)')
 SELECT pg_terminate_backend(pid, 1000) FROM sessions
 WHERE state = 'idle' AND client IN (SELECT client FROM sessions WHERE state_change > %s)"""
 _POOL_USERS, _POOL_S = 16, 1.0

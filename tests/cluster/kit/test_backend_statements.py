@@ -98,17 +98,20 @@ def test_wait_lasts_until_a_replica_is_idle(servers):
 
 def test_only_the_backends_sessions_are_ended(servers):
     primary, clients = servers.primary(), "SELECT application_name FROM pg_stat_activity"
+    tools = ("psql", "pgAdmin 4 - DB:app", "Patroni heartbeat")
     with contextlib.ExitStack() as sessions:
-        used, *_ = [sessions.enter_context(primary.connect(application_name=name)) for name in ("app", "app", "psql")]
+        names = ("app", "app", "idle", *tools)
+        used, _, _, *polling = [sessions.enter_context(primary.connect(application_name=name)) for name in names]
 
         def respond(*_):
             with contextlib.suppress(psycopg.OperationalError):
-                used.execute("SELECT 1")
+                for connection in (*polling, used):
+                    connection.execute("SELECT 1")
             return 200, []
 
         with serve(respond) as url:
             statements.end_pooled_sessions(servers, labkit.http(url).get("/search"))
-        assert {"app", "psql"} & set(primary.sql(clients)["application_name"]) == {"psql"}
+        assert set(names) - set(primary.sql(clients)["application_name"]) == {"app"}
 
 
 def test_plan_is_refused_while_a_replica_lacks_the_index(servers):
