@@ -85,8 +85,11 @@ def test_no_kill_follows_a_problem_of_the_stack(lab_4, containers, stack):
         run_kills(names, pytest.fail)
     names["mode"] = "keep"
     assert run_kills(names) == ["keep, promote: True"]
+    names["mode"], containers.check_unmanaged.side_effect = "off", None  # edited after the check of the parameters
+    with pytest.raises(labkit.BadInput, match="mode: 'off'"):
+        run_kills(names, pytest.fail)
     names["mode"] = "both"
-    containers.check_unmanaged.side_effect, containers.find_problems.return_value = None, ["replay is paused"]
+    containers.find_problems.return_value = ["replay is paused"]
     with pytest.raises(Declined, match=r"(?s)before the kill.*replay is paused"):
         run_kills(names, pytest.fail)
     containers.find_problems.return_value, containers.can_restart.return_value = [], False

@@ -17,7 +17,7 @@ from labkit.clusters.providers.compose.project import find_mount
 from labkit.clusters.providers.compose.replication import get_control
 from labkit.course.labs.own_stack.loss_report import find_leading_audit
 from labkit.course.labs.own_stack.read_comparison import compare_reads
-from labkit.course.labs.own_stack.step_runs import Reads, RunsByName, get_primary_name, get_start
+from labkit.course.labs.own_stack.step_runs import KILL_MODES, Reads, RunsByName, get_primary_name, get_start
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError, RunNotFound
 from labkit.experiments import catalogue
 from labkit.kit.backend import failed_requests, waiting
@@ -76,6 +76,8 @@ def _find_audited(kills: RunsByName, mode: str, after: Run) -> Run | None:
 
 def plan_kill(stack: ComposeCluster, mode: str, p: Mapping[str, Any], *, is_example: bool) -> dict[str, Any]:
     """Return the nodes of an experiment and its ending; nothing if the next one would then lack its primary."""
+    if mode not in KILL_MODES:  # The variable may have been edited since its check.
+        raise BadInput(f"mode: {mode!r} is not one of {', '.join(map(repr, ('both', *KILL_MODES)))}")
     is_last = mode == list_modes(p["mode"])[-1]
     if not (is_last or _can_restart_primary(stack)):
         print_notice(f'This primary cannot return after a kill, so run mode = "{mode}" separately.')
