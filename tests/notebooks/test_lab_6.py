@@ -58,7 +58,7 @@ def test_parameters_are_refused_before_the_lab_starts(values, refused):
 def test_timeouts_on_the_example_are_a_result_that_spoils_no_later_load(tmp_path, monkeypatch):
     checks = """
 assert job.parameters["fail_if"] == "invalid"
-timeouts = results["timeouts"]
+timeouts = results["timed out"]
 assert timeouts["no index", 300] > 0 == timeouts["no index", 1] == timeouts["index", 1], results
 # A session that kept its generic plan would walk the index, and be only about twice as fast.
 assert 4 * results["p50, ms"]["index", 1] < results["p50, ms"]["no index", 1] < 500, results
@@ -78,10 +78,12 @@ assert 4 * results["p50, ms"]["index", 1] < results["p50, ms"]["no index", 1] < 
     finding, _, evidence = split_report(report)
     assert render_on_github(finding).strong.text.startswith("With 1 user, the index raised the search's throughput")
     assert re.search(r"Without the index, of the requests of 300 users, [^.]*timed out after 1 s", finding)
+    assert not re.search(r"\. (no )?index, \d", finding)  # Each warning begins a sentence.
     assert not re.search("(?i)not valid|invalid", report)
     page = render_on_github(evidence)
     (table,) = page("table")
     assert len(table.tbody("tr")) == 4
+    assert not re.search(r"\d{3}\.\d", table.get_text(" "))  # Such decimals make the table wider than a phone.
     statement, before, index, after = (block.text for block in page("pre"))
     assert "WHERE first_name ^@ $1 AND second_name ^@ $2" in statement
     assert index.startswith("CREATE INDEX users_names")

@@ -76,7 +76,7 @@ def build_finding(runs: Mapping[str, Sequence[Run]], plans: Mapping[str, str]) -
         "Overload": _describe_overload(runs),
         "Plan": _describe_plans(plans[_BEFORE], plans[_AFTER]),
         "Comparison": "Each figure comes from one load, so it has no confidence interval.",
-        "Warnings": " ".join(_list_warnings(others, overloaded)),
+        "Warnings": " ".join(text[0].upper() + text[1:] for text in _list_warnings(others, overloaded)),
     }
     return lab_report.build_finding_list(lines, others, _answer(pairs))
 
@@ -114,7 +114,7 @@ def _describe_ratios(pairs: Sequence[_Pair]) -> str:
     if len(pairs) < 2:
         return ""
     ratios = join_with_and(f"{format_number(pair.ratio, 2)} with {_name_users(pair.users)}" for pair in pairs)
-    return f"Its ratio, with the index to without, was {ratios}."
+    return f"The index multiplied the throughput by {ratios}."
 
 
 def _describe_latency(pair: _Pair) -> str:
@@ -148,7 +148,7 @@ def _describe_plans(before: str, after: str) -> str:
     first, second = (", ".join(f"`{scan}`" for scan in dict.fromkeys(_SCAN.findall(plan))) for plan in (before, after))
     if not (first and second):  # as for a call of a function
         return ""
-    return f"It has {first} both without and with the index." if first == second else f"{first} became {second}."
+    return f"The plan has {first} both without and with the index." if first == second else f"{first} became {second}."
 
 
 def _list_warnings(runs: Mapping[str, Run], overloaded: Mapping[str, Run]) -> Iterator[str]:

@@ -155,10 +155,8 @@ def test_index_homework_inserts_the_people_of_a_csv_file(
     (program,) = (code for _, code in blocks if "people.csv" in code)
     (tmp_path / "people.csv").write_text("first_name,second_name,city\n" + "Лев,Орлов,Omsk\n" * 50, encoding="utf-8")
     monkeypatch.chdir(tmp_path)
-    variables: dict[str, Any] = {}
-    run_program(SETUP, variables, name_project(awkward))
     try:
-        run_program(program, variables, {})
+        run_program(program, {}, {"social-network": awkward.name})
         assert len(read_keys(awkward, AWKWARD.primary)) == AWKWARD.rows + 50
     finally:
         awkward.psql(AWKWARD.primary, "DELETE FROM users WHERE city = 'Omsk'")
