@@ -179,3 +179,17 @@ def test_job_that_cannot_move_the_reads_is_refused_before_the_loads(lab_4, stack
 def test_wrong_mode_and_text_in_place_of_consent_are_refused(start_lab_4):
     with pytest.raises(labkit.BadInput, match=r"(?s)mode.*allow_undo"):
         start_lab_4(project=["mine"], mode="sync", allow_undo="false")
+
+
+def test_evidence_of_an_earlier_attempt_is_not_shown_with_a_later_run(lab_4, stack):
+    names = lab_4.start(ONE_QUERY)
+    run_cell("REPLICATION = ", names)
+    run_cell("def run_experiment(", names, [("table=backend.table, column=backend.key_column", "")])
+    names["write_and_kill"] = lambda *_: labkit.load_test(stack, "insert", rate=50, duration_s=0.5)
+    plan = {"primary": stack.primary(), "replicas": [], "label": "", "promote": False}
+    names["mode"] = "keep"
+    names["run_experiment"]("keep", plan)
+    assert "WAL positions" in capture_text(run_cell, "job.show_kills(", names)
+
+    record_kill(names, "keep")  # as if the failover had failed, and the student had finished by hand
+    assert "WAL positions" not in capture_text(run_cell, "job.show_kills(", names)

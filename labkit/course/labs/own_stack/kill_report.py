@@ -20,15 +20,15 @@ Evidence = tuple[pd.DataFrame, pd.DataFrame, str]
 
 
 def show_kills(kills: RunsByName, evidence: Mapping[str, Evidence], modes: Sequence[str]) -> None:
-    """Display the kills of `modes`, and a table that also has those of other modes."""
+    """Display the kills of `modes`, and a table that also has those of other modes. `evidence` is by run id."""
     from IPython.display import Markdown, display  # the slim distribution has no IPython
 
     described_faults = set[str]()
     for mode in (mode for mode in modes if mode in kills):
         run = kills[mode]
         display(Markdown(f"## Killing the primary with {kill_finding.name_mode(mode)}\n\n{_describe_mode(run, mode)}"))
-        if mode in evidence:
-            replication, positions, failover = evidence[mode]
+        if run.id in evidence:
+            replication, positions, failover = evidence[run.id]
             display(Markdown("### `pg_stat_replication` in this mode"), replication)
             display(Markdown("### WAL positions after `docker kill` of the primary"), positions.rename_axis("replica"))
             if failover:
