@@ -1,8 +1,10 @@
 """Lab 4's two ways to a confidence interval: a second backend that takes turns, and pairs in alternating order."""
 
 import dataclasses
+import functools
 import re
 import subprocess
+import types
 
 import pytest
 from fixtures.compose_stacks import AWKWARD, running
@@ -23,8 +25,9 @@ from fixtures.lab_4_cells import (
 from fixtures.optional_programs import needs
 
 import labkit
+from labkit.clusters.providers.compose.profiles import find_dependency_profiles
 from labkit.course.labs.lab_parameters import OwnStackLab
-from labkit.course.labs.own_stack import kill_plan, stack_checks
+from labkit.course.labs.own_stack import kill_plan, second_backend, stack_checks
 from labkit.course.labs.own_stack.read_comparison import ReadComparison, compare_reads
 from labkit.kit.measuring import notebook_runs
 
@@ -145,20 +148,75 @@ def test_conditions_name_the_second_backend_without_its_address():
     assert list(OwnStackLab.label_variables(variables).values()) == [True]
 
 
+@pytest.mark.quick
+def test_compose_options_quote_paths_for_the_hosts_shell():
+    prefix = "com.docker.compose.project"
+    posix = {prefix: "net", f"{prefix}.working_dir": "/a, b/$x", f"{prefix}.config_files": "/my app/a.yml,/b.yml"}
+    options = " ".join(second_backend._list_project_options(posix))
+    assert options == "-p net --project-directory '/a, b/$x' -f '/my app/a.yml' -f /b.yml"
+    windows = {prefix: "net", f"{prefix}.environment_file": r"C:\My app\.env"}
+    assert " ".join(second_backend._list_project_options(windows)) == r'-p net --env-file "C:\My app\.env"'
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("image", "addresses", "reason"),
+    [("nginx:1.27", None, "proxy"), ("app", {"IPv4Address": "10.5.0.20"}, "ipv4_address")],
+)
+def test_service_that_cannot_be_copied_gets_the_reason_and_repeats(image, addresses, reason):
+    network = {"Ports": {"80/tcp": [{"HostPort": "8080"}]}, "Networks": {"net": {"IPAMConfig": addresses}}}
+    attrs = {"Config": {"Image": image, "Cmd": None}, "NetworkSettings": network}
+    container = types.SimpleNamespace(attrs=attrs, labels={"com.docker.compose.service": "web"})
+    stack = types.SimpleNamespace(containers={"web": types.SimpleNamespace(container=lambda: container)})
+    advice = second_backend.describe_start(stack, "http://127.0.0.1:8080")
+    assert re.search(f"{reason}.*repeats", advice)
+    assert "docker" not in advice
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("override", "profiles"),
+    [
+        ("", []),
+        ("services: {app: {depends_on: {cache: {}}, ports: !override [80]}}", ["fast"]),
+        ("services: {db: {profiles: [data, all], ports: !reset []}}", ["data"]),
+        (None, None),
+    ],
+)
+def test_only_the_profile_of_a_dependency_is_needed(tmp_path, override, profiles):
+    files = [tmp_path / "compose.yaml", tmp_path / "override.yaml"]
+    files[0].write_text("services: {app: {depends_on: [db], profiles: [web]}, db: {}, cache: {profiles: [fast]}}")
+    if override is not None:
+        files[1].write_text(override)
+    labels = {"com.docker.compose.project.config_files": ",".join(map(str, files))}
+    assert find_dependency_profiles(labels, {"app", "db", "cache"}) == profiles
+
+
 @needs("docker")
-def test_second_backend_from_compose_run_is_not_taken_for_the_first(tmp_path, start_lab_4):
+def test_printed_commands_start_and_remove_a_second_backend(tmp_path, monkeypatch, start_lab_4):
+    def depend_on_profile(services):
+        services["db-slave1"]["profiles"] = ["replicas"]
+        services["backend"]["depends_on"] = ["db-slave1"]
+        services["unused"] = {"image": "absent", "profiles": ["tools"], "env_file": "absent.env"}
+
+    monkeypatch.setenv("COMPOSE_PROFILES", "replicas")
     layout = dataclasses.replace(AWKWARD, replicas=("db-slave1",), decoys=False)
-    with running(layout, tmp_path / "my stack", backend=True) as project:
-        url = labkit.find_backend(labkit.compose(project.name)).url
-        container = f"{project.name}-before"
-        project.compose("run", "-d", "-T", "--no-deps", f"--name={container}", "-p", "127.0.0.1::8080", "backend")
-        try:
-            before_url = "http://" + subprocess.check_output(["docker", "port", container, "8080"], text=True).strip()
-            names = start_lab_4(project=project.name, before_url=before_url)
-            run_cell("labkit.find_backend(", names)
-            run_cell("reads = [", names)
-            assert names["backend"].url == url
-            assert {request.api.origin.url for request in names["unmoved"]} == {before_url}
-            assert list(names["stack"].containers) == ["backend"]
-        finally:
-            subprocess.run(["docker", "rm", "--force", container], capture_output=True, check=True)
+    with running(layout, tmp_path / "my stack", backend=True, edit=depend_on_profile) as project:
+        shell = functools.partial(subprocess.run, shell=True, cwd=project.folder, check=True, timeout=120)
+        stack = labkit.compose(project.name)
+        url = labkit.find_backend(stack).url
+        advice = second_backend.describe_start(stack, url)
+        (start,) = re.findall(r"(?m)^ +(docker .*)", advice)
+        (before_url,) = re.findall(r'before_url = "(.*?)"', advice)
+        assert int(before_url.rpartition(":")[2]) < 32768  # below the ports that Docker assigns
+        assert re.findall(r"--profile \S+| -T ", start) == ["--profile replicas", " -T "]
+        shell(f"env -u COMPOSE_PROFILES {start}")
+        names = start_lab_4(project=project.name, before_url=before_url)
+        run_cell("labkit.find_backend(", names)
+        run_cell("reads = [", names)
+        assert names["backend"].url == url
+        assert {request.api.origin.url for request in names["unmoved"]} == {before_url}
+        assert list(names["stack"].containers) == ["backend"]
+        (remove,) = re.findall("`(docker rm .*)`", advice)
+        shell(remove)
+        assert "backend-before" not in project.compose("ps", "--all")

@@ -1,4 +1,4 @@
-"""The `job` of lab 4. It moves the reads itself, and delegates the stored runs, the checks and the report."""
+"""The calls of lab 4 that are not the kit's: the moves of the reads, the stored runs, the checks and the report."""
 
 from __future__ import annotations
 
@@ -8,13 +8,22 @@ from typing import Any, TypeVar
 
 import pandas as pd
 
+from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.progress import print_notice, wait_for_enter
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.charts.notebook_output import CellOutput, display_outputs
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.system import containerization, external_commands
-from labkit.course.labs.own_stack import kill_plan, kill_report, quota_loads, stack_checks, stack_finding, step_runs
+from labkit.course.labs.own_stack import (
+    kill_plan,
+    kill_report,
+    quota_loads,
+    second_backend,
+    stack_checks,
+    stack_finding,
+    step_runs,
+)
 from labkit.course.labs.own_stack.read_comparison import compare_reads
 from labkit.course.labs.own_stack.stack_job import StackJob
 from labkit.course.labs.own_stack.step_runs import READ_TARGETS, Reads, RunsByName, StoredRuns
@@ -112,10 +121,17 @@ class HomeworkJob(StackJob):
 
         They are not needed if the stack has replicas, and either `before_url` is set, or `runs` has the loads of a lone
         primary whose new replicas already serve the reads.
+
+        If they are, and the comparison would have no confidence interval, this prints how to start a second backend.
         """
-        if not stack.replicas():
-            return True
-        return not (self.parameters["before_url"] or self._keep_lone_loads(stack, reads, runs.get("before", ())))
+        p = self.parameters
+        if stack.replicas() and (p["before_url"] or self._keep_lone_loads(stack, reads, runs.get("before", ()))):
+            return False
+        if not (self._is_example or p["before_url"] or p["repeats"] > 1):
+            with OptionalReading():
+                if advice := second_backend.describe_start(stack, reads[0].api.origin.url + reads[0].api._path_prefix):
+                    print_notice(advice)
+        return True
 
     def _keep_lone_loads(self, stack: Cluster, reads: Sequence[ApiRequest], stored: Sequence[Run]) -> bool:
         """Return whether the first loads measured a lone primary whose replicas now serve, and if so record them."""
