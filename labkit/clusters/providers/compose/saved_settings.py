@@ -43,11 +43,16 @@ def keep_replication_settings(stack: Cluster) -> Iterator[None]:
 
 
 def _restore_or_warn(stack: Cluster) -> None:
-    if restore_replication_settings(stack) or find_manager(stack.nodes):  # A manager keeps its own settings.
+    if restore_replication_settings(stack):
         return
-    _, pending = StackRecords.of(get_control(stack.nodes[0])).read_settings()
+    records = StackRecords.of(get_control(stack.nodes[0]))
+    saved_at, pending = records.read_settings()
     running = [name for name, role in stack.roles().items() if role and name in pending]
-    if not running or any(_read_auto_conf(stack.node(name)) != pending[name] for name in running):
+    unchanged = [name for name in running if _read_auto_conf(stack.node(name)) == pending[name]]
+    # A record of an unchanged node would later revert what its owner sets meanwhile.
+    records.write_settings(saved_at, {name: values for name, values in pending.items() if name not in unchanged})
+    has_changes = not running or running != unchanged
+    if has_changes and not find_manager(stack.nodes):  # A manager keeps its own settings.
         print_notice(_SETTINGS_PENDING)
 
 
