@@ -166,8 +166,8 @@ def describe_short_loads(runs: Sequence[Run]) -> str:
     phrase = _UNSTEADY_LOAD.format(names="")
     if overlong := [found[0] for run, _ in warned if (found := _find_overlong_latency(run))]:
         longest_s = max(overlong)
-        estimate = f"about {format_duration(1e3 * longest_s)} by Little's law"  # can exceed every recorded latency
-        phrase += f". The longest latency, {estimate}, needs {math.ceil(2 * longest_s)} s"
+        estimate = f"about {format_duration(1e3 * longest_s)} by Little's law"  # can differ from the recorded ones
+        phrase += f". The longest mean latency, {estimate}, needs {math.ceil(2 * longest_s)} s"
     return phrase
 
 

@@ -143,7 +143,7 @@ def test_the_loads_that_were_too_short_share_one_warning(tmp_path):
         (warning,) = [each for each in warnings if "too short" in each.text]
         assert warning.runs == short
         assert "for longer" in warning.text
-        assert ("longest latency" in warning.text) == ("queued" in names)
+        assert ("longest mean latency" in warning.text) == ("queued" in names)
         assert ("s by Little's law, needs" in warning.text) == ("queued" in names)
 
 
