@@ -27,7 +27,7 @@ __getattr__, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
 
 _SHOWN = (
     *("up", "seed", "load_test", "background_load", "audit", "plots", "down", "cluster", "Cluster", "Node", "Run"),
-    *("compose", "http", "find_backend", "fit_users", "check_reads", "record", "explain", "reference"),
+    *("compose", "http", "find_backend", "record", "explain", "reference"),
     *("run", "open_run", "runs", "from_requests", "compare", "expect", "Answer"),
     *("playground", "TemporaryCluster", "command"),
     *("lesson", "sides_of", "exercises", "FailoverDrill", "verdicts", "collect"),

@@ -137,7 +137,7 @@ assert [run.id for run in (*stored[0]["after"], *stored[1].values(), *stored[2].
     assert (
         "lost acknowledged rows with asynchronous replication, and none with" in render_on_github(finding).strong.text
     )
-    assert "POST /user/register" in evidence
+    assert "POST /user/register" in conditions
     assert "With a quota of" in finding
     assert f" users, after {format_number(with_quota['value'].iloc[1])}" in finding  # the chart
     assert re.search(r"\| get-user \| 0 \| (100|9\d) \|", evidence)  # the replicas' share of the table scans

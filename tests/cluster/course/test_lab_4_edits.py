@@ -49,7 +49,7 @@ def test_third_query_own_label_and_sample_survive_a_restart_and_reach_the_report
     assert set(runs["after"][2].samples("rows")["n"]) == {100}
 
     kill_plan.check_loads(runs, "invalid", allow_overload=False)
-    assert re.search(r"friends +1.0 +0.0 +0.0 +1.0", capture_text(run_cell, "job.show_limits(", names))
+    assert re.search(r"friends +0 +100", capture_text(run_cell, "job.show_limits(", names))
     run_cell(COMPARISON, names | {"display": lambda *outputs: shown.extend(outputs)})
     assert [heading.data for heading in shown[::3]] == ["### get-user", "### search-users", "### friends"]
     assert [figure.axes[0].get_title() for figure in shown[2::3]] == ["before"] * 3
