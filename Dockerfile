@@ -1,8 +1,8 @@
 # The image of `docker compose up lab`: labkit's dependencies, and Docker's client with Compose.
 # labkit itself is not copied. It runs from the clone, which docker-compose.yaml mounts at /lab.
 #
-# BASE is an image of Debian 13 or later with Python 3.11 or later and pip. Packages that it already has are not reinstalled.
-ARG BASE=python:3.13-slim
+# BASE is an image of Debian 13 or later with Python 3.15 or later and pip. Packages that it already has are not reinstalled.
+ARG BASE=python:3.15-slim
 FROM ${BASE}
 RUN docker compose version >/dev/null 2>&1 || { \
       apt-get update && \

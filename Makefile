@@ -1,4 +1,4 @@
-# `make help` lists the targets. `make report` and `make test` need only Linux or macOS, Python 3.11 or later, and make.
+# `make help` lists the targets. `make report` and `make test` need only Linux or macOS, Python 3.15 or later, and make.
 
 # make inspects .venv only once, so it would not notice that `clean` has deleted it. Give each goal a make of its own.
 ifneq ($(and $(filter clean,$(MAKECMDGOALS)),$(word 2,$(MAKECMDGOALS))),)
@@ -9,7 +9,8 @@ _each-goal:
 	@for goal in $(MAKECMDGOALS); do $(MAKE) --no-print-directory $$goal || exit; done
 else
 
-PYTHON ?= python3
+# A system's own python3 is often older than a python3.15 beside it.
+PYTHON ?= $(if $(shell python3.15 -V 2>/dev/null),python3.15,python3)
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 ifneq ($(words $(VENV)),1)
@@ -69,11 +70,12 @@ endif
 HAND_IN = $(BIN)/labkit hand-in $(1) -o "$(abspath $(2))" >/dev/null && $(HOMEWORK_STEP) findings $(1) -o "$(abspath $(2))"
 
 # A virtual environment stores absolute paths, so in a moved or copied clone its commands fail or run the original's labkit.
-# relocate-venv rewrites these paths. If the environment's Python no longer works, as on another machine, it is rebuilt.
+# relocate-venv rewrites these paths. If the environment's Python is too old, or no longer works, as on another machine, it is rebuilt.
 # On macOS, it also makes .venv a link to VISIBLE_VENV, because iCloud hides the files in .venv from Python.
 VISIBLE_VENV = venv-labkit
 RELOCATION_SCRIPT = labkit/_internal/venv_relocation.py
-CHECK_VENV_PYTHON = $(BIN)/python -I -B -c 'import os, sysconfig; os.stat(sysconfig.get_path("purelib"))' 2>/dev/null
+EXIT_IF_TOO_OLD = sys.exit(sys.version_info < (3, 15))
+CHECK_VENV_PYTHON = $(BIN)/python -I -B -c 'import os, sys, sysconfig; os.stat(sysconfig.get_path("purelib")); $(EXIT_IF_TOO_OLD)' 2>/dev/null
 REBUILD  := $(if $(wildcard $(VENV)/pyvenv.cfg),$(shell $(CHECK_VENV_PYTHON) || echo rebuild-venv))
 RELOCATE := $(if $(REBUILD),,$(if $(wildcard $(VENV)/lib/*/site-packages/*.dist-info),relocate-venv))
 
@@ -227,8 +229,8 @@ relocate-venv:
 	@$(BIN)/python -I -S $(RELOCATION_SCRIPT) $(VENV)
 
 $(BIN)/python: $(REBUILD) | $(RELOCATE)
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	  { echo "labkit needs Python 3.11 or later; $(PYTHON) is older. Try: make PYTHON=python3.12 $(MAKECMDGOALS)"; exit 2; }
+	@$(PYTHON) -c 'import sys; $(EXIT_IF_TOO_OLD)' || \
+	  { echo "labkit needs Python 3.15 or later; $(PYTHON) is older. Try: make PYTHON=python3.15 $(MAKECMDGOALS)"; exit 2; }
 ifeq ($(REBUILD),)
 	@if [ "$$(readlink $(VENV))" = $(VISIBLE_VENV) ]; then rm $(VENV); fi
 	@$(PYTHON) -m venv $(VENV)

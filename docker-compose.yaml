@@ -17,7 +17,7 @@
 #   LABKIT_CLUSTER      name of the cluster: of its containers, volumes and network
 #   LABKIT_PASSWORDS    the file of passwords
 #   LABKIT_PORT_1 …     the port of pg1 … on 127.0.0.1
-#   LABKIT_PYTHON_IMAGE an image with Python 3.11 or later and pip, which the service and the lab are built on
+#   LABKIT_PYTHON_IMAGE an image with Python 3.15 or later and pip, which the service and the lab are built on
 #   LABKIT_LAB_PORT     the port of JupyterLab on 127.0.0.1
 #   LABKIT_DOCKER_SOCKET the engine's socket, which the lab uses
 #   LABKIT_SERVICE_PORT the port of the service on 127.0.0.1
@@ -143,7 +143,7 @@ services:
     build:
       context: .
       dockerfile: configs/service/Dockerfile
-      args: {BASE: "${LABKIT_PYTHON_IMAGE:-python:3.13-slim}"}
+      args: {BASE: "${LABKIT_PYTHON_IMAGE:-python:3.15-slim}"}
     # libpq needs a password file that only its user can read, but a secret belongs to whoever created it.
     command:
       - sh
@@ -204,7 +204,7 @@ services:
     profiles: [lab]
     build:
       context: .
-      args: {BASE: "${LABKIT_PYTHON_IMAGE:-python:3.13-slim}"}
+      args: {BASE: "${LABKIT_PYTHON_IMAGE:-python:3.15-slim}"}
     environment: [LABKIT_LAB_PORT, LABKIT_PG_IMAGE, LABKIT_PYTHON_IMAGE, LABKIT_DEBIAN_IMAGE, LABKIT_NODE_CPUS, LABKIT_NODE_MEMORY]
     ports: ["127.0.0.1:${LABKIT_LAB_PORT:-8888}:61888"] # loopback only: the socket gives control of the host
     volumes:

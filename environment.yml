@@ -5,7 +5,7 @@ channels:
   - conda-forge
   - nodefaults
 dependencies:
-  - python >=3.11,<3.14 # the versions that CI tests
+  - python >=3.15,<3.16 # the version that CI tests
   - pip
   - pip:
       - --constraint constraints.txt

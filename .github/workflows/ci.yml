@@ -28,12 +28,18 @@ jobs:
         run: |
           apt-get update -qq
           DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
-            ca-certificates curl git make netbase npm procps python3 python3-venv
+            build-essential ca-certificates curl git netbase procps python3
           # The workspace belongs to the runner's user, and the job runs as root.
           git config --system --add safe.directory '*'
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       # The runner mounts its own engine's socket. That engine would resolve bind mounts and publish ports on the runner,
       # where the tests cannot reach them. Without the socket, .ci/docker starts an engine inside this container.
       - name: Unmount the runner's Docker socket
@@ -56,7 +62,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: ipcs -m | grep '^m' >"$RUNNER_TEMP/segments" || true
       - run: make report
         env:

@@ -1,8 +1,8 @@
 # The HTTP service alone: no notebooks, no servers. docker-compose.yaml builds it from the project's folder.
 #
-# BASE is any image with Python 3.11 or later and pip. Packages that it has already, in the versions of constraints.txt,
+# BASE is any image with Python 3.15 or later and pip. Packages that it has already, in the versions of constraints.txt,
 # are not reinstalled. The others come from the index that its pip is configured to use.
-ARG BASE=python:3.13-slim
+ARG BASE=python:3.15-slim
 FROM ${BASE}
 ENV PYTHONPATH=/opt/labkit
 CMD ["python", "-m", "labkit.loadgen.service", "/etc/labkit/service.json"]

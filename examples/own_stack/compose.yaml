@@ -34,7 +34,7 @@ services:
     pull_policy: build
     build:
       context: backend
-      args: {BASE: "${LABKIT_PYTHON_IMAGE:-python:3.13-slim}"}
+      args: {BASE: "${LABKIT_PYTHON_IMAGE:-python:3.15-slim}"}
     environment:
       DB_HOSTS: db-primary,db-replica-1,db-replica-2
       DB_REPLICAS: db-replica-1,db-replica-2

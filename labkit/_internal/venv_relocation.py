@@ -57,7 +57,7 @@ def rebuild_environment(environment: Path, clone: Path) -> None:
     """Replace the environment by an empty one with this Python, and print the packages that the user had added."""
     pinned = {_normalize_name(line.partition("==")[0]) for line in _read_text(clone / "constraints.txt").splitlines()}
     installed = {_normalize_name(path.name.partition("-")[0]) for path in _find_in_packages(environment, "*.dist-info")}
-    print(f"The Python of {environment} no longer works, so the environment is rebuilt.")
+    print(f"The Python of {environment} is too old or no longer works, so the environment is rebuilt.")
     if added := sorted(installed - pinned - _UNPINNED_PACKAGES):
         print(f"This removes the packages that you added. To restore them, run: pip install {' '.join(added)}")
     venv.create(environment.resolve(), clear=True, symlinks=True, with_pip=True)

@@ -43,7 +43,7 @@ FIGURES_MIME = "application/vnd.labkit.figures+json"
 _RUN_COLUMNS = ("notebook", "run", "experiment", "valid", "disturbed", "problem")
 
 
-class HtmlPagePath(type(Path())):  # type: ignore[misc]  # Path cannot be subclassed before Python 3.12
+class HtmlPagePath(Path):
     """The path of an HTML page, which a notebook displays as a link."""
 
     def _repr_html_(self) -> str | None:

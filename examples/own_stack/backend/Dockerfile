@@ -1,4 +1,4 @@
-ARG BASE=python:3.13-slim
+ARG BASE=python:3.15-slim
 FROM ${BASE}
 RUN python -m pip install --quiet --no-cache-dir --root-user-action=ignore --disable-pip-version-check asyncpg httptools starlette uvicorn uvloop
 COPY --chown=nobody:nogroup app.py /app/app.py

@@ -145,7 +145,7 @@ def test_compose_file_is_valid_without_environment_variables(docker_engine: str)
     bare = {name: value for name, value in os.environ.items() if not name.startswith("LABKIT_")}
     services = json.loads(compose_in(bare, "--profile", "service", "config", "--format", "json"))["services"]
     assert {port["host_ip"] for service in services.values() for port in service["ports"]} == {"127.0.0.1"}
-    assert services.pop("service")["build"]["args"] == {"BASE": "python:3.13-slim"}
+    assert services.pop("service")["build"]["args"] == {"BASE": "python:3.15-slim"}
     assert list(services) == ["pg1", "pg2", "pg3"]
     assert {service["image"] for service in services.values()} == {"postgres:18"}
     assert sorted(compose_in(bare, "config", "--services").split()) == list(services), "no profile, no service"

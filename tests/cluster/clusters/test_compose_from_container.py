@@ -101,7 +101,7 @@ def test_failover_and_load_follow_moved_containers_and_release_the_network(lab_c
                 PROJECT=project.name,
                 FOLDER=str(tmp_path),
                 PORT=str(port),
-                IMAGE=os.environ.get("LABKIT_PYTHON_IMAGE") or "python:3.13-slim",
+                IMAGE=os.environ.get("LABKIT_PYTHON_IMAGE") or "python:3.15-slim",
                 BACKEND=BACKEND,
                 SECOND_KERNEL=SECOND_KERNEL,
             )

@@ -78,7 +78,7 @@ def project(tmp_path_factory):
         server = services["db-master"]
         server["command"][-1] = server["command"][-1].replace("exec postgres", "exec postgres -c max_connections=20")
         services["backend"] = {
-            "image": os.environ.get("LABKIT_PYTHON_IMAGE") or "python:3.13-slim",
+            "image": os.environ.get("LABKIT_PYTHON_IMAGE") or "python:3.15-slim",
             "command": ["python", "-c", BACKEND],
             "environment": {"PASSWORD": AWKWARD.password},
             "ports": [f"127.0.0.1:{find_free_ports(1, 0, ['backend'])[0]}:8080"],

@@ -87,7 +87,7 @@ def run_process(port, preamble=""):
 
 @contextlib.contextmanager
 def run_container(port, *, on_host_network=False):
-    name, image = f"api-{os.getpid()}-{port}", os.environ.get("LABKIT_PYTHON_IMAGE") or "python:3.13-slim"
+    name, image = f"api-{os.getpid()}-{port}", os.environ.get("LABKIT_PYTHON_IMAGE") or "python:3.15-slim"
     network, host = ("--network=host", "127.0.0.1") if on_host_network else (f"-p127.0.0.1:{port}:{port}", "0.0.0.0")
     command = ["docker", "run", "-dm1g", f"--name={name}", network, image, "python", "-c", BACKEND, host, str(port)]
     try:

@@ -173,7 +173,7 @@ def test_busy_sessions_are_the_load_of_their_container(docker_cluster: Cluster) 
 @pytest.mark.usefixtures("docker_engine", "hidden_processes")
 def test_a_sidecar_measures_a_node_and_the_threads_of_a_recreated_backend(tmp_path) -> None:
     def add_backend(services) -> None:
-        image = os.environ.get("LABKIT_PYTHON_IMAGE", "python:3.13-slim")
+        image = os.environ.get("LABKIT_PYTHON_IMAGE", "python:3.15-slim")
         services["backend"] = {"image": image, "command": ["python", "-c", BUSY_THREADS_WITHOUT_SHELL]}
 
     with running(dataclasses.replace(AWKWARD, replicas=(), decoys=False), tmp_path, edit=add_backend) as project:
