@@ -125,7 +125,6 @@ def _render_entries(entries: Mapping[str, Any]) -> list[str]:
 
 
 def _render_docstring(name: str, value: object) -> str:
-    # Python 3.13 dedents docstrings when it compiles them. getdoc returns the same text on every version.
     if not (docstring := inspect.getdoc(value)):
         raise click.ClickException(f"{name} is in the API reference, so it needs a docstring")
     return convert_to_markdown(docstring.strip())

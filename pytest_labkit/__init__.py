@@ -89,7 +89,7 @@ def _uses_cluster(item: pytest.Item) -> bool:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, object, None]:
+def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, object]:
     """Assign snapshots that a fixture takes to the fixture's scope."""
     before = request.config.stash.get(_SNAPSHOT_SCOPE, None)
     _set_snapshot_scope(request.config, None if request.scope == "session" else request.node)
@@ -123,7 +123,7 @@ def _read_raw_option(config: pytest.Config, name: str) -> object:
     """Return an option of any TOML type. In its native TOML tables, pytest 9 accepts only the one declared type."""
     try:
         return config.getini(name)
-    except (TypeError, pytest.UsageError):  # the latter since pytest 9.2
+    except TypeError, pytest.UsageError:  # the latter since pytest 9.2
         assert config.inipath is not None
         document = tomllib.loads(config.inipath.read_text(encoding="utf-8"))
         is_own_file = config.inipath.name in ("pytest.toml", ".pytest.toml")
@@ -131,7 +131,7 @@ def _read_raw_option(config: pytest.Config, name: str) -> object:
 
 
 @pytest.hookimpl(hookwrapper=True)  # old-style wrapper, which pytest 7 supports too
-def pytest_runtest_makereport() -> Generator[None, pluggy.Result[pytest.TestReport], None]:
+def pytest_runtest_makereport() -> Generator[None, pluggy.Result[pytest.TestReport]]:
     """Redact the passwords of temporary clusters from a report: tracebacks show the arguments of driver calls."""
     outcome = yield
     if passwords := _get_cluster_passwords():

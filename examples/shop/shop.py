@@ -21,7 +21,7 @@ class Shop:
                 with psycopg.connect(self.url, connect_timeout=2) as connection:
                     connection.execute("INSERT INTO orders VALUES (%s) ON CONFLICT DO NOTHING", [order_id])
                 return
-            except (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction):
+            except psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction:
                 if time.monotonic() >= give_up:
                     raise
                 time.sleep(0.05)

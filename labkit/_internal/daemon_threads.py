@@ -5,12 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def call_in_daemon_thread(function: Callable[[], T], thread_name: str) -> Future[T]:
+def call_in_daemon_thread[T](function: Callable[[], T], thread_name: str) -> Future[T]:
     """Start `function()` in a daemon thread, and return the future of its result or exception."""
     future = Future[T]()
 

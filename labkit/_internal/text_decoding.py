@@ -71,7 +71,7 @@ def check_encoding(encoding: str) -> None:
     """Raise BadInput unless `encoding` is empty or names a text encoding."""
     try:
         io.TextIOWrapper(io.BytesIO(), encoding or "utf-8")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise BadInput(f"--encoding: {encoding!r} is unknown; examples are utf-8, cp1251 and cp1252") from None
 
 

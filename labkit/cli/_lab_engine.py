@@ -59,7 +59,7 @@ def choose_transport() -> Iterator[dict[str, str]]:
             with zmq.Context() as context, context.socket(zmq.ROUTER) as probe:
                 probe.bind(f"ipc://{folder}/probe")
             settings = {"transport": "ipc", "ip": f"{folder}/ipc"}
-        except (OSError, zmq.ZMQError):
+        except OSError, zmq.ZMQError:
             settings = {}
         yield settings
 

@@ -154,7 +154,7 @@ class SupportsUsageMetrics(Protocol):
     def unmeasured_metrics(self) -> Mapping[str, str]:
         """The reason for each field of ResourceUsage that cannot be measured on this node.
 
-        It must not raise, because `isinstance` evaluates it on Python 3.11. The samples report a failed reading.
+        It must not raise. The samples report a failed reading.
         """
         ...
 

@@ -37,7 +37,7 @@ def read_git_commit() -> GitCheckout | None:
 
     try:
         return GitCheckout(commit=run_git("rev-parse", "HEAD"), dirty=bool(run_git("status", "--porcelain")))
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
 
 

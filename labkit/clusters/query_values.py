@@ -102,7 +102,7 @@ class _TimeLoader(Loader):
             return InfiniteTime(text)
         try:
             return self._standard.load(data)
-        except (psycopg.DataError, NotImplementedError, OverflowError, ValueError):
+        except psycopg.DataError, NotImplementedError, OverflowError, ValueError:
             return text
 
 

@@ -297,7 +297,7 @@ def read_run_id_marker(provider: ProviderName, cluster: str, marker: MarkerKind)
     """Return the run ID stored in one of a cluster's marker files; empty if that file does not exist."""
     try:
         return _lock_or_marker_path(provider, cluster, marker).read_text(encoding="utf-8")
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
 
 

@@ -80,14 +80,14 @@ def _read_number(path: Path, *, as_ratio: bool = False) -> float | None:
     try:
         fields = path.read_text(encoding="utf-8").split()
         return float(fields[0]) / (float(fields[1]) if as_ratio else 1)
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return None
 
 
 def _read_jupyterhub_limit(name: str) -> float | None:
     try:
         return float(os.environ[name])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
 
 

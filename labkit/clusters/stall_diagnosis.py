@@ -49,7 +49,7 @@ def diagnose_waiting_commits(primary: Node, deadline_s: float = GRACE_PERIOD_S) 
         check_enough_sync_replicas(primary, deadline_s)
     except Declined as error:
         return error
-    except (BadInput, ClusterError):
+    except BadInput, ClusterError:
         return None
     return None
 

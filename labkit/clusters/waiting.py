@@ -5,13 +5,12 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from labkit._internal.log_entries import clean_log_text
 from labkit.clusters.capabilities import NodeControl
 from labkit.errors import WaitTimeout
 
-T = TypeVar("T")
 POLL_INTERVAL_S = 0.01
 
 
@@ -30,7 +29,7 @@ def quote_log(control: NodeControl, lines: int = 20) -> str:
     return "\n".join(clean_log_text(control.log_tail(10 * lines)).splitlines()[-lines:])
 
 
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T | None],
     deadline_s: float,
     what: str,

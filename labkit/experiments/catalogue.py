@@ -8,7 +8,7 @@ import shlex
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Any, cast, get_args
 
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
@@ -32,7 +32,6 @@ from labkit.results.store import Run
 if TYPE_CHECKING:
     from labkit.analysis.thresholds.results import ThresholdReport
 
-T = TypeVar("T")
 
 # The folder of each experiment. Update this list with `make generated`, not by hand.
 _FOLDERS = (
@@ -90,7 +89,7 @@ def build_answer_chart(run: Run) -> Chart | None:
     return _build_with_cache(run, get_run_kind(run).summary_module.build_summary_chart)
 
 
-def _build_with_cache(run: Run, build: Callable[[Run], T]) -> T:
+def _build_with_cache[T](run: Run, build: Callable[[Run], T]) -> T:
     """Return `build(run)`. For a finished run, cache the result until the run's record changes."""
     return cast(T, _build_for_record(run, build, run.record.model_dump_json()))
 

@@ -8,7 +8,7 @@ import itertools
 import traceback
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import pandas as pd
@@ -55,11 +55,8 @@ _METRICS = (*METRICS, "rto_ms", "lost", "losing", "crashes")
 _METRIC_ALIASES = (("p50_ms", "read_p50_ms"), ("p50_ms", "commit_p50_ms"), ("rto_ms", "rto_p50_ms"))
 """(metric, alias) pairs for experiments that use another column name. If a table has two aliases, the first is used."""
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-class CompareFunction(Generic[P, R]):
+class CompareFunction[**P, R]:
     """The type of `labkit.compare`: a function that also has these members."""
 
     ARMS = comparison_statistics.ARMS
@@ -75,7 +72,7 @@ class CompareFunction(Generic[P, R]):
         def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
 
-def _add_members(function: Callable[P, R]) -> CompareFunction[P, R]:
+def _add_members[**P, R](function: Callable[P, R]) -> CompareFunction[P, R]:
     """Give a function the members of `CompareFunction`. It stays a plain function, for `help()` and pickle."""
     for name in vars(CompareFunction):
         if not name.startswith("_"):
@@ -261,7 +258,7 @@ def _describe_row(workload: str, arm: str, vus: float) -> str:
 
 
 def _split_table(table: pd.DataFrame) -> dict[RowKey, pd.DataFrame]:
-    keys = list(map(RowKey, table["workload"], table["arm"], table["step"]))
+    keys = list(map(RowKey, table["workload"], table["arm"], table["step"], strict=False))
     positions = group_by(range(len(keys)), lambda position: keys[position])
     return {key: table.iloc[rows] for key, rows in positions.items()}
 

@@ -24,7 +24,7 @@ def sides_of(namespace: Mapping[str, Any], a: str, b: str) -> tuple[list[Run], l
     names = notebook_parameters.read_required_parameters(namespace, a, b)
     try:
         return compare.sides(*names)
-    except (BadInput, RunError):
+    except BadInput, RunError:
         for pair in _iter_same_experiment_pairs() if names == ["previous", "latest"] else ():
             with contextlib.suppress(BadInput, RunError):
                 (older,), (newer,) = run_groups = compare.sides(*pair)

@@ -91,7 +91,7 @@ def http(
     try:
         url = urlsplit(base_url)
         host, port = (url.hostname or "").encode("idna").decode(), url.port
-    except (ValueError, AttributeError, TypeError):
+    except ValueError, AttributeError, TypeError:
         host = ""
     # The messages do not quote the URL, because it may hold a password.
     if not re.fullmatch(r"[\w.:%-]+", host) or url.scheme not in ("http", "https") or "@" in url.path:
@@ -119,7 +119,7 @@ def _read_trusted_certificates(verify: bool | str | os.PathLike[str]) -> bool | 
         # Keep only the certificates: the file may also hold the private key.
         certificates = "\n".join(re.findall(r"-+BEGIN CERTIFICATE-+[^-]+-+END CERTIFICATE-+", text))
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificates)
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         raise BadInput(f"verify: {str(verify)!r:.100} is not a readable file with a PEM certificate") from None
     return certificates
 
@@ -518,7 +518,7 @@ def _create_compiler(rows: object) -> TemplateCompiler:
 
     try:
         frame = pd.DataFrame(rows, copy=True).rename(columns=str)  # type: ignore[call-overload]
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise BadInput(f"rows: expected a DataFrame, not a {type(rows).__name__}; pass a body as `json=`") from None
     if frame.empty:
         raise BadInput("rows: the DataFrame is empty, so there is no row to take values from")

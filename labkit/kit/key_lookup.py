@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import psycopg
 from psycopg.sql import SQL, Identifier, Literal
@@ -12,7 +12,6 @@ from psycopg.sql import SQL, Identifier, Literal
 from labkit.clusters import sql
 from labkit.errors import BadInput
 
-T = TypeVar("T")
 _KEYS_PER_QUERY = 100_000  # large, because each query scans the table if the column has no index
 _TABLES_SQL = """
 SELECT c.oid, nspname, relname, pg_table_is_visible(c.oid)
@@ -75,7 +74,7 @@ def find_key_column(connection: sql.Connection, table: str, column: str) -> KeyC
     return key_column
 
 
-def _match_name(wanted: str, candidates: Mapping[str, T]) -> T | None:
+def _match_name[T](wanted: str, candidates: Mapping[str, T]) -> T | None:
     unquoted = wanted.replace('"', "")
     if (exact := candidates.get(wanted, candidates.get(unquoted))) is not None:
         return exact

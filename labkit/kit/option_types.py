@@ -3,7 +3,7 @@
 import os
 from collections.abc import Sequence
 from concurrent.futures import Executor
-from typing import Any, Literal, TypeAlias, TypedDict
+from typing import Any, Literal, TypedDict
 
 import numpy as np
 
@@ -11,7 +11,7 @@ from labkit._internal.names import Policy
 from labkit.loadgen.generator.arrivals import ArrivalKind
 from labkit.results.schema.run_record import Scalar
 
-Integer: TypeAlias = int | np.integer[Any]
+type Integer = int | np.integer[Any]
 
 
 class _SharedKeywords(TypedDict, total=False):

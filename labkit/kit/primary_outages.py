@@ -110,4 +110,4 @@ def _read_sampled_primaries(run: Run) -> list[_PrimarySighting]:
         return []
     samples, members = run.table("samples"), [node.name for node in run.record.nodes if not node.is_standalone]
     rows = samples[(samples["metric"] == "in_recovery") & (samples["value"] == 0) & samples["node"].isin(members)]
-    return list(map(_PrimarySighting, rows["t_ns"], rows["node"]))
+    return list(map(_PrimarySighting, rows["t_ns"], rows["node"], strict=False))

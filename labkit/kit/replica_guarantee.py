@@ -48,7 +48,7 @@ def is_proven_freshest(run: Run, primary: str, node: Node, connection: sql.Conne
     load_age = dt.datetime.now(dt.UTC) - dt.datetime.fromisoformat(run.record.epoch.utc)
     try:
         return all(_has_no_further_wal(other, connection, load_age) for other in others)
-    except (ClusterError, psycopg.Error):
+    except ClusterError, psycopg.Error:
         return False
 
 

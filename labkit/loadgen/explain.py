@@ -289,7 +289,7 @@ class _ExplainSession:
             began = time.perf_counter()
             self._execute(BoundStatement("ROLLBACK"))
             self._round_trip_ms = min(self._round_trip_ms, 1e3 * (time.perf_counter() - began))
-        except (BadInput, ReplayConflict):
+        except BadInput, ReplayConflict:
             if self._connection.closed:  # some conflicts end the session
                 self._connection.close()
                 self._connection = self._node.connect("app")

@@ -40,7 +40,7 @@ def _read_experiment(run: Path) -> object:
     try:
         sanitize.check_directory_entry(run / layout.RECORD)
         return json.loads((run / layout.RECORD).read_bytes())["experiment"]
-    except (OSError, ValueError, KeyError, TypeError, RunUnreadable):
+    except OSError, ValueError, KeyError, TypeError, RunUnreadable:
         return None
 
 

@@ -242,7 +242,7 @@ def count_records(path: Path) -> int:
     """Return the number of records (intents and outcomes) in the file; 0 if it does not exist yet."""
     try:
         return len(_read_records(path)[0])
-    except (FileNotFoundError, RunUnreadable):  # A file that was just created may not have its header yet.
+    except FileNotFoundError, RunUnreadable:  # A file that was just created may not have its header yet.
         return 0
 
 
@@ -253,7 +253,7 @@ def count_acknowledged(path: Path, node: str | None, since: int = 0) -> int:
     """
     try:
         records, nodes = _read_records(path, since)
-    except (FileNotFoundError, RunUnreadable):
+    except FileNotFoundError, RunUnreadable:
         return 0
     on_node = node is None or records["node"] == nodes.index(node)
     return int(((records["kind"] == OK) & on_node).sum())

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import ErrorDetails, from_json
@@ -22,7 +22,6 @@ from labkit.results.schema import SCHEMA_VERSION, AppendOnlyFileDigest, Event, R
 if TYPE_CHECKING:
     import pandas as pd
 
-P = TypeVar("P", bool, int, float, str)
 
 _MAX_PROBLEMS = 3
 _MAX_VALUE_LENGTH = 60
@@ -46,7 +45,7 @@ def read_run_json(file: Path) -> RunRecord[Any]:
     return parsed
 
 
-def read_parameter(file: Path, run_record: RunRecord[Any], name: str, kind: type[P]) -> P:
+def read_parameter[P: (bool, int, float, str)](file: Path, run_record: RunRecord[Any], name: str, kind: type[P]) -> P:
     """Return a parameter from run.json. Raises RunUnreadable if it is missing or has another type."""
     where = f"{file} cannot be read as a run"
     if name not in run_record.parameters:

@@ -96,7 +96,7 @@ def read_response_key(body: bytes, field: str) -> str | None:
         if field == WHOLE_BODY and (bare := _BARE_KEY.fullmatch(body.strip())):
             return format_key(json.loads(bare[0]) if bare[1] else bare[2].decode())
         return format_key(find_field(json.loads(body), field))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

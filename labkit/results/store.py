@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 import numpy as np
 
@@ -29,7 +29,7 @@ from labkit.errors import RunDamaged, RunError, RunNotFound, RunUnreadable
 from labkit.results import digests, json_files, layout, run_labels, run_names, sanitize
 from labkit.results.analysis_methods import RUN_MIME as RUN_MIME
 from labkit.results.analysis_methods import AnalysisMixin
-from labkit.results.json_files import EventLog, P, RunRecordWriter
+from labkit.results.json_files import EventLog, RunRecordWriter
 from labkit.results.layout import Table, View
 from labkit.results.parquet import ParquetFileWriter, RunTables
 from labkit.results.schema import (
@@ -53,8 +53,6 @@ if TYPE_CHECKING:
 
 SAMPLE_PHRASE = "a sample run that comes with labkit"
 _RESERVE_BYTES = 128 * 1024
-B = TypeVar("B", bound=Block)
-E = TypeVar("E", bound=Event)
 
 
 class Run(AnalysisMixin, UserFacing):
@@ -122,7 +120,7 @@ class Run(AnalysisMixin, UserFacing):
         """The experiment's parameters, including defaults, as scalars by name."""
         return dict(self.record.parameters)
 
-    def parameter(self, name: str, kind: type[P]) -> P:
+    def parameter[P: (bool, int, float, str)](self, name: str, kind: type[P]) -> P:
         """Return one parameter. Raises RunUnreadable if it is missing, or not of the type `kind`."""
         return json_files.read_parameter(self.path / layout.RECORD, self.record, name, kind)
 
@@ -131,7 +129,7 @@ class Run(AnalysisMixin, UserFacing):
         """The recorded blocks, in order. A block is one period of load or one trial."""
         return tuple(self.record.blocks)
 
-    def blocks_of(self, kind: type[B]) -> list[B]:
+    def blocks_of[B: Block](self, kind: type[B]) -> list[B]:
         """Return the blocks, typed as `kind`. Raises RunUnreadable if this experiment's blocks have another type."""
         block_type = BLOCK_CLASSES.get(self.experiment, Block)
         if not issubclass(block_type, kind):
@@ -248,7 +246,7 @@ class Run(AnalysisMixin, UserFacing):
 
     # --- events and integrity -------------------------------------------------------------------------------------
 
-    def events_of(self, kind: type[E]) -> list[E]:
+    def events_of[E: Event](self, kind: type[E]) -> list[E]:
         """Return the events of one type, in order. Raises RunUnreadable."""
         return [event for event in self._log.read() if isinstance(event, kind)]
 

@@ -20,7 +20,7 @@ def written(thing: Any) -> str:
         return ""
     try:
         every = list(inspect.signature(thing).parameters.values())
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ""
     words, by_name = [], False
     for each in every:

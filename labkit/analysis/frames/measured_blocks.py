@@ -252,9 +252,9 @@ class MeasuredBlock:
             number = np.concatenate([part[0] for part in parts])
             rows = RequestArrays.concatenate(part[1] for part in parts)
             order = np.argsort(number, kind="stable")
-            spans, begins = np.unique(number[order], return_index=True)
-            for span, begin, stop in zip(spans, begins, [*begins[1:], len(order)], strict=True):
-                yield int(span), rows.select(order[begin:stop])
+            bins, begins = np.unique(number[order], return_index=True)
+            for bin_number, begin, stop in zip(bins, begins, [*begins[1:], len(order)], strict=True):
+                yield int(bin_number), rows.select(order[begin:stop])
 
     def count_responses_per_bin(self) -> npt.NDArray[np.float64]:
         """Divide the successful responses among the `time_bins`. Raises RunUnreadable."""

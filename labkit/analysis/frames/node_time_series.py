@@ -174,7 +174,8 @@ def _average_in_bins(middles: Float64Array, samples: pd.DataFrame | None, reach_
     before, after = np.clip(first - 1, 0, None), np.clip(end, None, len(times) - 1)
     nearest = np.where(abs(times[before] - middles) <= abs(times[after] - middles), before, after)
     fallback = np.where(abs(times[nearest] - middles) <= reach_s, values[nearest], np.nan)
-    return np.where(end > first, (sums[end] - sums[first]) / np.maximum(end - first, 1), fallback)
+    means = (sums[end] - sums[first]) / np.maximum(end - first, 1)
+    return np.asarray(np.where(end > first, means, fallback), float)
 
 
 def _is_down(run: Run, node: str, times_ns: Float64Array, probe: str = "server") -> npt.NDArray[np.bool_]:

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Concatenate, ParamSpec, TypeVar, cast
+from typing import Concatenate, cast
 from weakref import WeakKeyDictionary
 
 import pandas as pd
 
 from labkit.results.store import Run
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def cache_per_run(read: Callable[Concatenate[Run, P], T]) -> Callable[Concatenate[Run, P], T]:
+def cache_per_run[**P, T](read: Callable[Concatenate[Run, P], T]) -> Callable[Concatenate[Run, P], T]:
     """Cache a function's result for as long as the Run object lives, unless the run is unfinished.
 
     Any further arguments must be hashable. All callers with equal arguments get the same object.

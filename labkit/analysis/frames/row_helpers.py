@@ -5,13 +5,10 @@ from __future__ import annotations
 import functools
 from collections import namedtuple
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import pandas as pd
-
-T = TypeVar("T")
-K = TypeVar("K")
 
 
 def iter_rows(frame: pd.DataFrame) -> Iterator[Any]:
@@ -33,7 +30,7 @@ def filter_rows(frame: pd.DataFrame, **values: str | float) -> pd.DataFrame:
     return frame[selected]
 
 
-def group_by(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
+def group_by[T, K](items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
     """Group items by key, preserving the order of both keys and items."""
     groups: dict[K, list[T]] = {}
     for item in items:

@@ -93,7 +93,7 @@ def _make_temporary_folder(parent: Path | None = None) -> tempfile.TemporaryDire
 def _is_complete_pdf(file: Path) -> bool:
     try:
         return file.read_bytes().rstrip().endswith(b"%%EOF")
-    except (FileNotFoundError, PermissionError):  # Windows can lock a file while it is being written.
+    except FileNotFoundError, PermissionError:  # Windows can lock a file while it is being written.
         return False
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -67,11 +67,9 @@ RunGroup = Sequence[Run]
 Rounds = Sequence[Sequence[MeasuredBlock]]
 """The blocks of one arm, with one entry for each round or batch of turns."""
 BlockPair = RowPair[list[MeasuredBlock]]
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
-def accept_single_runs(function: Callable[P, R]) -> Callable[P, R]:
+def accept_single_runs[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function that compares two lists of runs, so that it also accepts a single Run for either."""
 
     def wrap_single_run(argument: Any) -> Any:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.results import digests
 from labkit.results.store import Run
 
-T = TypeVar("T")
 Conditions = Mapping[str, str | float]
 """Values by column name. A condition that does not apply to a load, such as the users at a fixed rate, is 0 or ""."""
 
@@ -53,7 +51,7 @@ def _describe_condition(name: str, value: str | float) -> str:
     return format_quantity(round(value), "user" if name == "vus" else "connection")
 
 
-def split_into_repetitions(
+def split_into_repetitions[T](
     series: Sequence[Sequence[T]], read: Callable[[T], Conditions]
 ) -> list[tuple[Conditions, list[list[T]]]]:
     """Split a baseline's and its candidates' results into parts, in each of which every series has only repetitions.
@@ -71,7 +69,7 @@ def split_into_repetitions(
     return parts
 
 
-def _split_by(
+def _split_by[T](
     names: Sequence[str], series: list[list[T]], read: Callable[[T], Conditions]
 ) -> list[tuple[Conditions, list[list[T]]]]:
     grouped = [group_by(items, lambda item: tuple(read(item)[name] for name in names)) for items in series]

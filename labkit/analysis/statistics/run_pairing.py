@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.row_helpers import group_by
@@ -20,8 +20,6 @@ from labkit.analysis.statistics.load_conditions import (
 )
 from labkit.results.store import Run
 
-T = TypeVar("T")
-
 
 class RowKey(NamedTuple):
     """The identity of a result row within its run."""
@@ -32,7 +30,7 @@ class RowKey(NamedTuple):
 
 
 @dataclass(frozen=True)
-class RunRow(Generic[T]):
+class RunRow[T]:
     """One result row of one run, with the caller's data for it."""
 
     run: Run
@@ -41,7 +39,7 @@ class RunRow(Generic[T]):
 
 
 @dataclass(frozen=True)
-class RowPair(Generic[T]):
+class RowPair[T]:
     """The repetitions of one measurement in the baseline and in the candidate. One of the two lists may be empty."""
 
     key: RowKey  # the baseline's key; the candidate's if the baseline lacks the workload or arm
@@ -101,7 +99,7 @@ class RowPair(Generic[T]):
         return f"{self.workload}, {self.format_arm_and_conditions()}"
 
 
-def pair_rows(
+def pair_rows[T](
     baseline: Sequence[Run],
     candidate: Sequence[Run],
     read_rows: Callable[[Run], Mapping[RowKey, T]],
@@ -124,7 +122,9 @@ def pair_rows(
     return [part for pair in pairs for part in _split_by_conditions(pair)]
 
 
-def _collect_rows(runs: Sequence[Run], read_rows: Callable[[Run], Mapping[RowKey, T]]) -> dict[RowKey, list[RunRow[T]]]:
+def _collect_rows[T](
+    runs: Sequence[Run], read_rows: Callable[[Run], Mapping[RowKey, T]]
+) -> dict[RowKey, list[RunRow[T]]]:
     rows = [RunRow(run, key, data) for run in runs for key, data in read_rows(run).items()]
     return group_by(rows, lambda row: row.key)
 
@@ -142,7 +142,7 @@ def _choose_counterparts(
     return {key: key for key in before}
 
 
-def _split_by_conditions(pair: RowPair[T]) -> list[RowPair[T]]:
+def _split_by_conditions[T](pair: RowPair[T]) -> list[RowPair[T]]:
     parts = split_into_repetitions([pair.before, pair.after], lambda row: read_conditions(row.run))
     return [RowPair(pair.key, before, after, conditions) for conditions, (before, after) in parts]
 

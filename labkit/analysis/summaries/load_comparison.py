@@ -108,7 +108,7 @@ def _estimate_within_run(baseline: ComparedLoad, candidate: ComparedLoad, metric
         return unknown
     change = compare.compare_arm_pair(run, candidate.workload, candidate.arm, baseline.arm).get(metric)
     shown = [load.request_figures[metric] for load in (baseline, candidate)]
-    if change is None or not all(map(math.isclose, shown, (change.baseline, change.other))):
+    if change is None or not all(map(math.isclose, shown, (change.baseline, change.other), strict=False)):
         return unknown  # separate turns, or an unpaired round
     return change.relative_low, change.relative_high
 

@@ -187,8 +187,8 @@ def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: S
     if math.isnan(estimate.value):
         return estimate
     # Report the ratio of the runs' own figures, which a comparison shows beside the threshold.
-    ratios = np.asarray([estimate.value, estimate.low, estimate.high]) + 1
-    moved = intervals.move_estimate((ratios[0], ratios[1], ratios[2]), intervals.unpaired_ratio(a, b)[0])
+    ratios = (np.asarray(estimate.value + 1), np.asarray(estimate.low + 1), np.asarray(estimate.high + 1))
+    moved = intervals.move_estimate(ratios, intervals.unpaired_ratio(a, b)[0])
     value, low, high = (float(ratio) - 1 for ratio in moved)
     return Estimate(value, low, high, estimate.why)
 

@@ -182,7 +182,7 @@ class ForwardingStream:
         """Read one chunk and forward or buffer it. Return whether more data may be available."""
         try:
             size = self._source.recv_into(_READ_BUFFER)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return False
         except OSError:
             self._on_end(True)
@@ -191,7 +191,7 @@ class ForwardingStream:
         if size and not self._pending and not self.delay_s:
             try:
                 sent = self._sink.send(memoryview(_READ_BUFFER)[:size])
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 pass
             except OSError:
                 self._on_end(True)
@@ -224,7 +224,7 @@ class ForwardingStream:
                     self._on_end(False)
                     return
                 sent = self._sink.send(data)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 sent = 0
             except OSError:
                 self._on_end(True)
@@ -386,7 +386,7 @@ class RelayServer:
         try:
             client, client_address = listener.accept()
             connection = RelayedConnection(route, client, client_address, self._connections.discard)
-        except (BlockingIOError, InterruptedError, ConnectionError):
+        except BlockingIOError, InterruptedError, ConnectionError:
             return
         except OSError as error:  # out of file descriptors: accept again later, when other connections have closed
             if client is not None:

@@ -12,7 +12,6 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 import psutil
 
@@ -20,7 +19,6 @@ from labkit._internal.missing_packages import refuse_import_on_windows
 
 refuse_import_on_windows(__name__)
 
-T = TypeVar("T")
 
 _IS_64_BIT_LINUX = sys.platform == "linux" and sys.maxsize > 2**32
 _SETRESUID = {"x86_64": 117, "aarch64": 147}.get(os.uname().machine) if _IS_64_BIT_LINUX else None
@@ -41,7 +39,7 @@ def can_change_user() -> bool:
     return _SETRESUID is not None and os.geteuid() == 0
 
 
-def call_as_user(uid: int, gid: int, function: Callable[[], T]) -> T:
+def call_as_user[T](uid: int, gid: int, function: Callable[[], T]) -> T:
     """Call `function` with this thread's effective user set to `uid`; if that is not possible, as the current user."""
     if not can_change_user():
         return function()
@@ -62,14 +60,14 @@ def call_as_user(uid: int, gid: int, function: Callable[[], T]) -> T:
                 _DUMPABLE_BY_THREAD.pop(thread, None)
 
 
-def retry_as_owner(pid: int, read: Callable[[], T]) -> T:
+def retry_as_owner[T](pid: int, read: Callable[[], T]) -> T:
     """Call `read`, which inspects the process `pid`. If access is denied, call it again as the process's owner.
 
     Raises the errors of `read`, and OSError if the process has exited.
     """
     try:
         return read()
-    except (PermissionError, psutil.AccessDenied):
+    except PermissionError, psutil.AccessDenied:
         if not can_change_user() or (owner := os.stat(f"/proc/{pid}")).st_uid == 0:  # noqa: PTH116  (a Path is slower)
             raise
     return call_as_user(owner.st_uid, owner.st_gid, read)

@@ -187,7 +187,7 @@ def read_postmaster_pid(data: Path) -> int | None:
     """Return the pid in postmaster.pid, which may be stale; None if the file cannot be read."""
     try:
         return int((data / "postmaster.pid").read_text(encoding="utf-8").split("\n", 1)[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -375,7 +375,7 @@ def _prepare_signal_trigger(pids: Sequence[int], number: signal.Signals) -> Iter
                     fcntl.fcntl(descriptor, fcntl.F_SETOWN, pid)
                     fcntl.fcntl(descriptor, fcntl.F_SETSIG, number)
                     fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC)
-        except (AttributeError, OSError):  # a Python without F_SETSIG, or too many open files
+        except AttributeError, OSError:  # a Python without F_SETSIG, or too many open files
             opened.close()
             yield lambda: None
         else:

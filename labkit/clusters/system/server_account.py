@@ -115,7 +115,7 @@ def _find_setpriv_prefix(uid: int, gid: int) -> tuple[str, ...]:
         subprocess.run(
             [*prefix, "/bin/sh", "-c", ":"], stdin=subprocess.DEVNULL, cwd="/", capture_output=True, check=True
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ()
     return prefix
 
@@ -129,7 +129,7 @@ def _is_world_executable_binary(program: str) -> bool:
             return False
         with path.open("rb") as file:
             return file.read(4) == b"\x7fELF"
-    except (OSError, RuntimeError):  # RuntimeError: a symlink loop
+    except OSError, RuntimeError:  # RuntimeError: a symlink loop
         return False
 
 

@@ -93,7 +93,7 @@ def _find_recorded_segment(data: Path) -> _SysVSegment | None:
         lines = (data / "postmaster.pid").read_text(encoding="utf-8").splitlines()
         key, segment_id = map(int, lines[_SHMEM_KEY_LINE].split())
         pid = abs(int(lines[0]))  # a single-user server, such as initdb's, negates its pid
-    except (OSError, ValueError, IndexError):  # the server shut down cleanly, or died before it had a segment
+    except OSError, ValueError, IndexError:  # the server shut down cleanly, or died before it had a segment
         return None
     segment = _stat_segment(segment_id)
     # Compare only the low 32 bits of the key: postmaster.pid has it sign-extended to 64 bits.
@@ -128,7 +128,7 @@ def _list_segments() -> list[_SysVSegment]:
             if procfs.HAS_PROCFS
             else external_commands.run_and_capture("ipcs", "-m").stdout
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return []
     # The id is the second column. The first is the key on Linux, and the letter m on macOS.
     ids = re.findall(r"(?m)^ *(?:m|-?\d\w*) +(\d+) ", listing)

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ProcessPoolExecutor
 from multiprocessing import context, reduction, spawn, util
 from multiprocessing.process import BaseProcess
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from labkit._internal import open_files
 from labkit._internal.missing_packages import refuse_import_on_windows
@@ -31,8 +31,6 @@ from multiprocessing import popen_spawn_posix, resource_tracker  # noqa: E402  (
 
 import cloudpickle  # noqa: E402
 
-P = ParamSpec("P")
-R = TypeVar("R")
 _list_interpreter_flags: Callable[[], list[str]] = vars(util)["_args_from_interpreter_flags"]
 
 
@@ -104,7 +102,7 @@ class WorkerPool(ProcessPoolExecutor):
         start_resource_tracker()
         super().__init__(processes, MULTIPROCESSING_CONTEXT, initializer, arguments)  # type: ignore[arg-type]
 
-    def submit(self, function: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs) -> Future[R]:
+    def submit[**P, R](self, function: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs) -> Future[R]:
         task: Any = _PickledByValue(functools.partial(function, *arguments, **keywords))
         return super().submit(_run_task, task)
 

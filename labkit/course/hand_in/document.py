@@ -72,7 +72,7 @@ def _write_files(files: Mapping[Path, bytes]) -> None:
     for file, content in files.items():
         try:
             file.parent.mkdir(parents=True, exist_ok=True)
-        except (FileExistsError, NotADirectoryError):
+        except FileExistsError, NotADirectoryError:
             raise BadInput(f"{file.parent} is not a folder; choose another output with -o") from None
         write_atomically(file, content, durable=False)
 

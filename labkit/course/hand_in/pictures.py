@@ -68,7 +68,7 @@ class PictureCollector:
             if not _WEB_URL.match(url := image.get("src", "")):
                 try:
                     image["src"] = self._add_picture(attached.get(unquote(url), url))
-                except (OSError, ValueError, ElementTree.ParseError):
+                except OSError, ValueError, ElementTree.ParseError:
                     self._warn(f"left out the picture {unquote(url.partition(',')[0])}, which is missing or unreadable")
                     image.replace_with(image.get("alt", ""))
             elif self._output.suffix.lower() != ".md":

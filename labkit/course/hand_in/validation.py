@@ -72,7 +72,7 @@ def _read_executed_notebook(file: Path, allow_errors: bool) -> Any:
         raise BadInput(f"{file} does not exist") from None
     except OSError as error:
         raise BadInput(f"{file} cannot be read: {error.strerror}") from None
-    except (ValueError, AttributeError, TypeError, nbformat.ValidationError):
+    except ValueError, AttributeError, TypeError, nbformat.ValidationError:
         raise BadInput(f"{file} is not a Jupyter notebook") from None
     if allow_errors or not (problems := incomplete.describe_each()):
         return notebook

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeVar
 
 from labkit._internal.progress import print_notice
 from labkit.course.labs.kill_finding import title_mode
@@ -11,8 +10,6 @@ from labkit.errors import LabkitError
 from labkit.kit.measuring import notebook_runs
 from labkit.kit.row_audit import RowAudit
 from labkit.results.store import Run
-
-_T = TypeVar("_T")
 
 
 @dataclass
@@ -35,7 +32,7 @@ class ControlExperiment:
         """The control's run, by its name in warnings; empty if the control was skipped or has failed."""
         return {"control": self.run} if self.run is not None and not self.failure else {}
 
-    def by_mode(self, by_hand: _T, in_control: _T | None) -> dict[str, _T]:
+    def by_mode[T](self, by_hand: T, in_control: T | None) -> dict[str, T]:
         """Return a result of each experiment by the name of its mode. Omit a control that was skipped or has failed."""
         results = {title_mode(self.mode_by_hand): by_hand}
         if self.runs and in_control is not None:

@@ -31,7 +31,7 @@ def find_problem(node_memory: str, provider: str, users: int, connections: int) 
         return 'node_memory: only containers have a memory limit; set provider = "docker", or leave it empty'
     try:
         limit_mib = container_limits.parse_memory(node_memory) / MIB
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return f"node_memory: {node_memory!r} is not an amount of memory, such as 160m or 1g"
     if limit_mib < (needed_mib := _estimate_needed_mib(users, connections)):
         sizes = f"{format_quantity(users, 'row')} and {format_quantity(connections, 'connection')}"

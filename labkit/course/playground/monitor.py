@@ -125,7 +125,7 @@ class NodeProbe:
                     self._timeline = sql.read_newest_timeline(self._connection)
                 first, earlier = floor, ()
             return self._run_queries(newest, first, earlier, complete=complete)
-        except (ClusterError, psycopg.Error):
+        except ClusterError, psycopg.Error:
             self.close()
             self._retry_at = time.monotonic() + _RETRY_INTERVAL_S
             return None

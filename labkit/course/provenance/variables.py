@@ -28,7 +28,7 @@ def parse_statements(code: str) -> list[Statement]:
     """Return the statements of Python code; none if it has a syntax error."""
     try:
         return [_parse_statement(node) for node in ast.parse(code).body]
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return []
 
 

@@ -270,7 +270,7 @@ class LessonSession:
             if self._lesson.experiment and (problems := subject[0].answer.problems):
                 return MeasuredAnswer(None, f"The run is not valid: {problems[0]}.")
             return question.compute_answer(*subject)
-        except (LookupError, StopIteration):  # the run did not measure the configuration that the question is about
+        except LookupError, StopIteration:  # the run did not measure the configuration that the question is about
             return _NOT_MEASURED
         except LabkitError as error:
             return MeasuredAnswer(None, f"{error.reason[:1].upper()}{error.reason[1:]}.")

@@ -53,7 +53,6 @@ def _add_step_methods(drill_class: type[FailoverDrill]) -> type[FailoverDrill]:
         if step.name not in vars(drill_class):
             setattr(drill_class, step.name, make_step_method(step))
     step_list = "\n".join(f"    {f'{step}()':<16}{step.does}" for step in failover_steps.TRIAL)
-    # Dedent with getdoc(), so that the appended list lines up on every Python version. Only 3.13+ dedents __doc__.
     drill_class.__doc__ = f"{inspect.getdoc(drill_class)}\n\nThe step methods, in order:\n\n{step_list}\n"
     return drill_class
 

@@ -216,7 +216,7 @@ class _RequestColumnReader:
         column, more = self.by_role[role], f" (and {len(positions) - 1:,} more rows)" if len(positions) > 1 else ""
         value = sanitize_name(column.iloc[positions[0]])[:40]
         self.problems.append(
-            f"{role}: {column.name!r} is {value!r} in row {self._index[positions[0]]}{more}, {explanation}"
+            f"{role}: {column.name!r} is {value!r} in row {self._index[int(positions[0])]}{more}, {explanation}"
         )
         return True
 

@@ -92,14 +92,14 @@ def find_duplicates(
             warning = f"Without {missing}, the log does not show which samples belong to a transaction"
     elif is_unexplained.any():
         warning = (
-            f"{format_quantity(is_unexplained.sum(), 'transaction')} failed without "
+            f"{format_quantity(int(is_unexplained.sum()), 'transaction')} failed without "
             "a failed sample, and count as extra requests"
         )
     elif unmatched := (
         is_transaction & ~is_duplicate & ~is_empty & labels.isin(labels[is_duplicate].unique()).to_numpy()
     ).sum():
         warning = (
-            f"The samples of {format_quantity(unmatched, 'transaction')} were not found, "
+            f"The samples of {format_quantity(int(unmatched), 'transaction')} were not found, "
             "although those of others with the same name were"
         )
     elif nested := _count_nested_rows(
@@ -131,7 +131,8 @@ def _assign_thread_numbers(columns: LogColumns) -> Int64Array:
     hosts, names = (columns.rows[column].cat for column in ("hostname", "threadname"))
     part = np.searchsorted(columns.test_start_lines, columns.rows.index, "right")
     source = part * len(hosts.categories) + hosts.codes.to_numpy(np.int64)
-    return pd.factorize(source * len(names.categories) + names.codes.to_numpy())[0].astype(np.int64)
+    threads, _ = pd.factorize(source * len(names.categories) + names.codes.to_numpy())
+    return np.asarray(threads, np.int64)
 
 
 def _build_timeline(

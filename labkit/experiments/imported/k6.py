@@ -130,7 +130,7 @@ def _read_json_columns(file: Path, lines: Iterable[str], tags: list[str]) -> Log
                 point_tags = {name.lower(): str(value) for name, value in (point.get("tags") or {}).items()}
                 tag_values = [point_tags.get(tag, "") for tag in tags]
                 row = (entry["metric"], str(point["time"]), str(point["value"]), *tag_values)
-            except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+            except ValueError, KeyError, TypeError, AttributeError, RecursionError:
                 broken_line = number
                 continue
             if _is_passed_check(row):

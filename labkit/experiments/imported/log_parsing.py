@@ -188,7 +188,8 @@ def _parse_dates_to_ns(texts: pd.Series[str]) -> npt.NDArray[np.int64]:
     """Parse dates into Unix nanoseconds, with -1 for text that is not a date."""
     dates = pd.to_datetime(texts.str.replace("/", "-"), errors="coerce", utc=True, format="ISO8601")
     is_date = dates.dt.year.between(1971, 2200)
-    return np.where(is_date, dates.where(is_date).dt.as_unit("ns").to_numpy("datetime64[ns]").view(np.int64), -1)
+    unix_ns = dates.where(is_date).dt.as_unit("ns").to_numpy("datetime64[ns]").view(np.int64)
+    return np.asarray(np.where(is_date, unix_ns, -1), np.int64)
 
 
 def strip_url_secrets(text: str, *, is_label: bool = False) -> str:

@@ -42,7 +42,7 @@ def plot_steady_state_throughput(run: Run, *, figsize: FigureSize = None) -> Fig
     frame = cost_per_route(run)
     if frame["route"].eq(ROUND_ROBIN).all():
         return make_message_figure(f"No other route was measured to compare with {ROUND_ROBIN}.", figsize)
-    plain_names = list(map(remove_condition_suffix, frame["workload"], frame["condition"]))
+    plain_names = list(map(remove_condition_suffix, frame["workload"], frame["condition"], strict=False))
     frame = frame.assign(load=plain_names)[frame["route"] != ROUND_ROBIN]
     loads, routes = list(dict.fromkeys(frame["load"])), list(dict.fromkeys(frame["route"]))
     with new_figure(_ROW_HEIGHT_IN * 1.6 * len(routes) + 1.2, figsize) as sheet:

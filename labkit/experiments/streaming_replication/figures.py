@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import numpy as np
 import pandas as pd
@@ -31,7 +30,6 @@ from labkit.experiments.streaming_replication.findings import compute_visibility
 from labkit.results.schema.events import CommitLatencies, CommitVisibilityDelays, LagSample
 from labkit.results.store import Run
 
-T = TypeVar("T")
 _LINE_STYLES = {"sent": (BLUE, "-"), "write": (ORANGE, "--"), "flush": (GREEN, "-."), "replay": (VERMILLION, ":")}
 
 
@@ -113,7 +111,7 @@ def plot_row_visibility(run: Run, *, figsize: FigureSize = None) -> FigureWithAl
     return _stack_panels(panels, draw_replica_panel, xlabel, alt, figsize=figsize)
 
 
-def _stack_panels(
+def _stack_panels[T](
     groups: Sequence[tuple[str, T]],
     draw: Callable[[T, Axes], Axes],
     xlabel: str,

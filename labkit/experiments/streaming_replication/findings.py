@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -28,7 +28,6 @@ from labkit.results.schema.events import (
 )
 from labkit.results.store import Run
 
-E = TypeVar("E", bound=Event)
 _WAL_STATUS_MEANINGS = {
     "reserved": "within max_wal_size",
     "extended": "beyond max_wal_size, still retained",
@@ -37,7 +36,7 @@ _WAL_STATUS_MEANINGS = {
 }
 
 
-def read_required_events(run: Run, kind: type[E]) -> list[E]:
+def read_required_events[E: Event](run: Run, kind: type[E]) -> list[E]:
     """Return the events of one kind, in order.
 
     If there are no such events, raises RunDamaged if the run is complete, or RunUnreadable if it is not.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -25,7 +24,6 @@ from labkit.results.schema.events import (
 )
 from labkit.results.store import Run
 
-E = TypeVar("E", bound=Event)
 _QUESTION = "Does a read on a replica find the row that was just committed?"
 _DEFAULT_LEVEL, _REMOTE_APPLY = "on", "remote_apply"
 _TONES: dict[str, Tone] = {
@@ -123,7 +121,7 @@ def build_summary_chart(run: Run) -> Chart | None:
     )
 
 
-def _read_events(run: Run, kind: type[E]) -> Sequence[E]:
+def _read_events[E: Event](run: Run, kind: type[E]) -> Sequence[E]:
     """Return the events of one kind; an interrupted run may have none. Raises RunDamaged if a complete run has none."""
     return read_required_events(run, kind) if run.status == "complete" else run.events_of(kind)
 

@@ -73,7 +73,7 @@ class FailureDetector:
         """Return the application_name of every streaming replica, or None if the primary does not respond."""
         try:
             return set(sql.query_with_timeout(self._connection, _STREAMING_QUERY, self.patience_s).split())
-        except (psycopg.Error, ClusterError):
+        except psycopg.Error, ClusterError:
             return None
 
     def detect_failure(self) -> str:

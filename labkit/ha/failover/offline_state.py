@@ -438,5 +438,5 @@ def read_sync_setting(node: Node) -> SyncReplicationSetting | None:
     try:
         names, level = control.read_setting("synchronous_standby_names"), control.read_setting("synchronous_commit")
         return SyncReplicationSetting.from_standby_names(names, level)
-    except (ClusterError, BadInput):
+    except ClusterError, BadInput:
         return None

@@ -15,7 +15,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import psycopg
 
@@ -63,7 +63,6 @@ from labkit.results.failover_steps import StepDefinition
 from labkit.results.schema import trial_events
 
 Log = Callable[..., None]
-T = TypeVar("T")
 # A statement times out after the step's deadline plus this margin. Only a hung server takes that long.
 _STEP_GRACE_S = 60.0
 # How long a cascaded replica may take to catch up before the survey, unless it is the only possible candidate.
@@ -675,7 +674,7 @@ class FailoverSteps(UserFacing):
             self._save_progress(fenced=False)
         return problem
 
-    def _apply_to_nodes_or_refuse(self, nodes: Sequence[Node], action: Callable[[Node], T]) -> list[T]:
+    def _apply_to_nodes_or_refuse[T](self, nodes: Sequence[Node], action: Callable[[Node], T]) -> list[T]:
         """Call `action` for each node and return the results. A ClusterError aborts the failover with Refused."""
         try:
             return [action(node) for node in nodes]

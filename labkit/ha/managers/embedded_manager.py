@@ -9,7 +9,6 @@ import sys
 from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
-from typing import Generic, TypeVar
 
 from labkit._internal import interrupts, paths
 from labkit._internal.number_formatting import format_quantity
@@ -26,11 +25,10 @@ from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpe
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS, ManagerMetadata
 from labkit.ha.managers.manager_record import ManagerRecord
 
-C = TypeVar("C", bound=ManagedCluster, covariant=True)
 _FIRST_MAJOR_WITH_REQUIRE_AUTH = 16
 
 
-class EmbeddedManager(ABC, Generic[C]):
+class EmbeddedManager[C: ManagedCluster](ABC):
     """Creates, adopts and finds the clusters of one HA manager.
 
     Subclasses implement the abstract methods. These receive `cluster`, the plain cluster from the embedded provider,

@@ -52,7 +52,7 @@ def run_probe(request: ApiRequest, users: int, duration_s: float) -> Probe:
     raise_open_file_limit()  # Each user has a socket.
     try:
         client = _ProbeClient(request)
-    except (LabkitError, OSError):
+    except LabkitError, OSError:
         return Probe(users, 0.0, users, Counter({NO_RESPONSE: users}))
     start = client.run_users(users, duration_s)
     times = client.response_times

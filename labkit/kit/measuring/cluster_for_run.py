@@ -61,7 +61,7 @@ def lease_cluster(
         write_run_id_marker(provider, name, "unfinished", run)
         try:
             yield cluster
-        except (BadInput, Declined):  # these errors only reject a request, so the cluster is still healthy
+        except BadInput, Declined:  # these errors only reject a request, so the cluster is still healthy
             remove_markers(provider, name, "unfinished")
             raise
     remove_markers(provider, name, "unfinished")

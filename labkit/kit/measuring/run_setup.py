@@ -16,7 +16,7 @@ import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from labkit._internal import error_text, interrupts, paths, running_demos
 from labkit._internal.log_values import omit_values_from_log
@@ -61,8 +61,6 @@ from labkit.results.store import Run, RunStore, open_run
 if TYPE_CHECKING:
     from labkit.loadgen.generator.generator_pool import GeneratorPool
 
-T = TypeVar("T")
-C = TypeVar("C", bound=Cluster)
 _MAX_BYTES_PER_LINE = 400
 _RESTORE_DEADLINE_S = 5.0
 _RECORDED_SETTINGS = (
@@ -256,7 +254,7 @@ def run_on_fresh_clusters(
 
 
 @contextlib.contextmanager
-def open_run_with_cluster_factory(
+def open_run_with_cluster_factory[T, C: Cluster](
     p: ServerParameters, make: Callable[[str, T], C], resumed: Run | None = None, names: Sequence[str] = ()
 ) -> Iterator[tuple[Run, Callable[..., C]]]:
     """Yield a new run (or `resumed`) and a function `recreate` that replaces a cluster with a fresh one.

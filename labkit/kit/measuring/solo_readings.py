@@ -58,7 +58,7 @@ class SoloReader:
         """
         try:
             return {arm: self._read_arm(load, warmup_s) for arm, load in loads.items()}
-        except (ClusterError, LoadError, WaitTimeout):
+        except ClusterError, LoadError, WaitTimeout:
             if not self._generators.are_workers_alive():
                 raise
             return {}

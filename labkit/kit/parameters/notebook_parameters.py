@@ -108,7 +108,9 @@ def _is_near_miss(name: str, known: str) -> bool:
     """Return whether a name is `known` with a typing error, with a word more, or without its last word."""
     if name in _USUAL_TAGS or name.startswith(_TAG_PREFIXES):
         return False
-    is_mistyped = len(name) == len(known) and (sorted(name) == sorted(known) or sum(map(operator.ne, name, known)) == 1)
+    is_mistyped = len(name) == len(known) and (
+        sorted(name) == sorted(known) or sum(map(operator.ne, name, known, strict=False)) == 1
+    )
     differs_by_word = known.startswith(f"{name}_") or f"_{known}_" in f"_{name}_"
     return is_mistyped or differs_by_word or difflib.SequenceMatcher(None, name, known).ratio() >= _NEAR_MISS_RATIO
 

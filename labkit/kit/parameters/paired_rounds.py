@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.kit.parameters.base import DefaultAdjustment, param
@@ -18,10 +18,9 @@ _MIN_ROUNDS = 3  # a confidence interval needs at least this many rounds
 MIN_TURN_S = 0.25  # in the same total time, shorter turns gave no narrower interval
 MAX_TURNS = 60  # A longer measurement gets longer turns, so that its run keeps a small number of files.
 _TURN_OVERHEAD_S = 0.17  # a turn's lead-in and lead-out, and the switch to the next arm
-T = TypeVar("T")
 
 
-def reverse_in_odd_rounds(number: int, items: Iterable[T]) -> list[T]:
+def reverse_in_odd_rounds[T](number: int, items: Iterable[T]) -> list[T]:
     """Return the items in their order for a round: reversed in odd rounds, so that no item is always first."""
     return list(items)[:: -1 if number % 2 else 1]
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 from pydantic import AfterValidator, BeforeValidator, Field, GetCoreSchemaHandler, PlainSerializer
 from pydantic_core import core_schema
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 if TYPE_CHECKING:
 
-    class Parsed(Generic[T]):
+    class Parsed[T]:
         """Tells type checkers that a field can be set from text but has type T when read.
 
         Only a descriptor can declare different types for setting and reading. At run time this class is not used.
@@ -93,7 +93,7 @@ def join_list(values: object) -> str:
     return str(CommaSeparatedTuple(values) if isinstance(values, tuple | list) else values)
 
 
-def _require_distinct(values: tuple[T, ...]) -> CommaSeparatedTuple[T]:
+def _require_distinct[T](values: tuple[T, ...]) -> CommaSeparatedTuple[T]:
     if len(set(values)) < len(values):
         raise ValueError(f"{join_list(values)!r} lists a value twice")
     return CommaSeparatedTuple(values)

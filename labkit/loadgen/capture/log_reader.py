@@ -124,7 +124,7 @@ class LogReader:
             return self.statements.add_unusable_calls(_TRUNCATED, 1, call.time_ms, database)
         try:
             sql, detail = self._decode_entry_text(call.sql), self._decode_entry_text(call.detail)
-        except (UnicodeError, LookupError):
+        except UnicodeError, LookupError:
             reason = f"not in {self.encoding or 'UTF-8'}; specify the encoding of the log, as in --encoding latin1"
             return self.statements.add_unusable_calls(reason, 1, call.time_ms, database)
         parameters = dict(_PARAMETER.findall(detail)) if detail[:11].lower() == "parameters:" else {}

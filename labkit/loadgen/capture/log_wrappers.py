@@ -80,7 +80,7 @@ def parse_json_line(line: str) -> JsonLogRecord | None:
     """Return the record on a line, or None if the line is damaged."""
     try:
         record = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return record if isinstance(record, dict) else None
 

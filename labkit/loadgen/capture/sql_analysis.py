@@ -65,7 +65,7 @@ def parse_sql(sql: str) -> _Node | None:
     was_disabled, logger.disabled = logger.disabled, True  # sqlglot would log the statement with its values
     try:
         tree = sqlglot.parse_one(sql, dialect="postgres")
-    except (sqlglot.errors.SqlglotError, RecursionError):
+    except sqlglot.errors.SqlglotError, RecursionError:
         return None
     finally:
         logger.disabled = was_disabled

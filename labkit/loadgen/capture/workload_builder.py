@@ -270,7 +270,7 @@ def _find_python_codec(encoding: str) -> str:
     name = re.sub(r"^win(?=\d)", "cp", encoding.lower()).replace("koi8", "koi8_")
     try:
         b"a".decode(name, "ignore")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return ""
     return codecs.lookup(name).name
 
@@ -446,7 +446,7 @@ def _build_script(
         if len(text.encode()) > MAX_SCRIPT_MIB * MIB:
             raise UnusableStatement(f"its script would have more than {MAX_SCRIPT_MIB} MiB; lower --values")
         parse_script(text, name)
-    except (BadInput, UnicodeError):
+    except BadInput, UnicodeError:
         raise UnusableStatement("the statement cannot be expressed as a pgbench script") from None
     guesses = tuple(map(_to_printable_line, body.guesses))
     statement = _to_printable_line(totals.normalized_sql)

@@ -275,7 +275,7 @@ def _raise_if_blocked(call: Callable[..., Any]) -> Callable[..., Any]:
     def call_without_blocking(argument: Any) -> Any:
         try:
             return call(argument)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise BlockingIOError from None
 
     return call_without_blocking

@@ -6,20 +6,20 @@ import contextlib
 from collections.abc import Callable
 from concurrent.futures import BrokenExecutor, wait
 from pathlib import Path
-from typing import Generic, Self
+from typing import Self
 
 from labkit._internal.daemon_threads import call_in_daemon_thread
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LoadError
 from labkit.loadgen.generator import target_selection
-from labkit.loadgen.generator.generator_pool import GeneratorPool, S, T
+from labkit.loadgen.generator.generator_pool import GeneratorPool, StoppableSpec
 
 # How long `abandon` waits for a load to stop. It is short, because Jupyter kills a kernel that is slow to exit.
 _ABANDON_TIMEOUT_S = 1.0
 
 
-class BackgroundJob(Generic[T]):
+class BackgroundJob[T]:
     """A load, `run(spec)`, that starts at once and stops on leaving the with-block. The spec's stop file ends it.
 
     The load runs on a worker of `generators`. If that is None, it runs in a daemon thread, which shares the GIL with
@@ -29,7 +29,7 @@ class BackgroundJob(Generic[T]):
     from which the worker reads the name of the node to send requests to.
     """
 
-    def __init__(
+    def __init__[S: StoppableSpec](
         self,
         generators: GeneratorPool | None,
         run: Callable[[S], T],

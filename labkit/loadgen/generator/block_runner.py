@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Generic, Protocol, Self, TypeVar, runtime_checkable
+from typing import Any, Protocol, Self, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -48,9 +48,6 @@ class TargetProvider(Protocol):
 
     @property
     def targets(self) -> tuple[Target, ...]: ...
-
-
-S = TypeVar("S", bound=TargetProvider, covariant=True)
 
 
 @runtime_checkable
@@ -102,7 +99,7 @@ def count_responses(run: Run, block: LoadBlock) -> float:
 
 
 @dataclass(frozen=True)
-class ScheduledBlock(Generic[S]):
+class ScheduledBlock[S: TargetProvider]:
     """A block (one timed period of load) that has not run yet. `cell` is its position in the run's schedule.
 
     `checked_share` is the fraction of an HTTP service's responses that are verified in full.

@@ -20,7 +20,7 @@ from concurrent.futures import BrokenExecutor, Executor, Future
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn, Protocol, Self, TypeVar
+from typing import Any, NoReturn, Protocol, Self
 
 from psycopg import pq
 
@@ -66,10 +66,6 @@ class StoppableSpec(Protocol):
 
     @property
     def stop_file(self) -> Path | None: ...
-
-
-S = TypeVar("S", bound=StoppableSpec)
-T = TypeVar("T")
 
 
 class LoadInterrupted(KeyboardInterrupt):
@@ -268,7 +264,7 @@ class GeneratorPool:
                 while_waiting()
         on_warmup_end(end_ns)
 
-    def submit_job(self, run: Callable[[S], T], spec: S) -> Future[T]:
+    def submit_job[S: StoppableSpec, T](self, run: Callable[[S], T], spec: S) -> Future[T]:
         """Start `run(spec)` on a worker in the background. The spec's stop file or `close` ends it."""
         future = self._executor.submit(run, spec) if self.is_local else self._submit_load(partial(run, spec))
         self._background_jobs.append((future, spec))
@@ -279,7 +275,7 @@ class GeneratorPool:
         self._initialised.clear()
         self._background_jobs = [(future, spec) for future, spec in self._background_jobs if not future.done()]
 
-    def run_job(
+    def run_job[S: StoppableSpec, T](
         self,
         run: Callable[[S], T],
         spec: S,
@@ -292,7 +288,7 @@ class GeneratorPool:
         """
         return self._run_jobs(run, spec, 1, while_waiting, on_start)[0]
 
-    def run_on_each_worker(
+    def run_on_each_worker[S: StoppableSpec, T](
         self,
         run: Callable[[S, LocalWorker], T | None],
         spec: S,
@@ -314,7 +310,7 @@ class GeneratorPool:
                 self._barrier.reset()
         return [result for index in range(self.shards) if (result := results[index]) is not None]
 
-    def _run_jobs(
+    def _run_jobs[S: StoppableSpec, T](
         self,
         run: Callable[[S], T],
         spec: S,
@@ -349,7 +345,7 @@ class GeneratorPool:
             pass
         return int(self._start_ns.value)
 
-    def _submit_load(self, task: Callable[[], T]) -> Future[T]:
+    def _submit_load[T](self, task: Callable[[], T]) -> Future[T]:
         return submit_once(self._executor, task, self.clock_offsets)
 
     def _handle_worker_death(self) -> LoadError:

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from multiprocessing.sharedctypes import Synchronized
 from multiprocessing.synchronize import Barrier
-from typing import TypeVar
 
 import numpy as np
 
@@ -23,9 +22,6 @@ from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads.base import HttpWorkload, Workload
 from labkit.results.schema import LoadStats
-
-S = TypeVar("S")
-T = TypeVar("T")
 
 # Set in each local worker: the pool's barrier, and the times that all workers share.
 _barrier: Barrier | None = None
@@ -78,7 +74,7 @@ def run_local_shard(spec: LoadSpec) -> LoadStats:
         return run_load(spec, _wait_at_barrier, _warmup_end)
 
 
-def run_as_worker(run: Callable[[S, LocalWorker], T], spec: S) -> tuple[int, T]:
+def run_as_worker[S, T](run: Callable[[S, LocalWorker], T], spec: S) -> tuple[int, T]:
     assert _barrier is not None
     assert _stall is not None
     with _release_others_on_error():

@@ -153,7 +153,7 @@ class RequestRecorder:
     def select_timed(self, records: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
         """Return a mask of this recorder's `records` that count as latency, because they succeeded or timed out."""
         is_timed = [code == SUCCESS_CODE or state in ALL_TIMEOUT_SQLSTATES for (state, _), code in self._codes.items()]
-        return np.take(is_timed, records["ended"])
+        return np.asarray(np.take(is_timed, records["ended"]))
 
     def estimate_usual_service_times_ns(self) -> dict[int, int]:
         """Map each script number to the upper quartile of the service times of its recent successful requests.

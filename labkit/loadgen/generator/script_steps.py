@@ -7,7 +7,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 from psycopg import pq
 
@@ -38,7 +38,7 @@ _COMPARISONS: Final[dict[Comparison, Callable[[int, int], bool]]] = {
     ">=": operator.ge,
 }
 _INTEGER_BYTES: Final = {INT4: 4, INT8: 8}
-Result: TypeAlias = "pq.abc.PGresult | SimpleResponseParser"
+type Result = pq.abc.PGresult | SimpleResponseParser
 Values = Sequence[bytes | None]
 """A statement's parameter values, in text format. None is NULL."""
 

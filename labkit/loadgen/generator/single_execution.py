@@ -18,17 +18,15 @@ import uuid
 from collections.abc import Callable, Mapping
 from concurrent.futures import BrokenExecutor, CancelledError, Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
 from functools import partial
-from typing import TypeVar
 
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import LoadError
 from labkit.loadgen.generator.clock_offsets import ClockOffset, find_own_clock_offset
 
-T = TypeVar("T")
 _ARRIVAL_WINDOW_NS = 3_000_000_000
 
 
-def submit_once(executor: Executor, task: Callable[[], T], clocks: Mapping[str, ClockOffset]) -> Future[T]:
+def submit_once[T](executor: Executor, task: Callable[[], T], clocks: Mapping[str, ClockOffset]) -> Future[T]:
     """Submit `task`. If the executor starts it a second time, the future raises LoadError instead."""
     if _is_dask(executor):
         # Dask takes these keywords itself. A retry would replace the task's own error with the refusal to run again.
@@ -57,7 +55,7 @@ def _is_dask(executor: Executor) -> bool:
     return dask is not None and isinstance(executor, dask.ClientExecutor)
 
 
-def _run_unless_started(task: Callable[[], T], name: str) -> T:
+def _run_unless_started[T](task: Callable[[], T], name: str) -> T:
     # The event is never cleared, because Dask also repeats a finished task if the worker with its result dies.
     started = sys.modules["distributed"].Event(name)  # an optional dependency, which the worker has loaded
     if started.is_set():
@@ -67,7 +65,7 @@ def _run_unless_started(task: Callable[[], T], name: str) -> T:
     return task()
 
 
-def _run_at_deadline(task: Callable[[], T], deadline_ns: int, clocks: Mapping[str, ClockOffset]) -> T:
+def _run_at_deadline[T](task: Callable[[], T], deadline_ns: int, clocks: Mapping[str, ClockOffset]) -> T:
     """Run `task` at `deadline_ns` on the submitter's clock. An attempt that follows a started one is then too late."""
     clock = find_own_clock_offset(clocks)
     left_ns = deadline_ns + clock.offset_ns - time.monotonic_ns()

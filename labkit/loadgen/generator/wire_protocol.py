@@ -16,7 +16,7 @@ import re
 import socket
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from psycopg import pq
 
@@ -151,7 +151,7 @@ class IntegerMessageFormat:
         for column, constant in zip(columns, self._constants[1:], strict=True):
             fields += column, itertools.repeat(constant)
         try:
-            return list(map(self._struct.pack, *fields))
+            return list(map(self._struct.pack, *fields, strict=False))
         except struct.error:
             return None
 
@@ -160,7 +160,7 @@ class IntegerMessageFormat:
         return [b"%d" % value for value in self._struct.unpack(message)[1::2]]
 
 
-EncodedRequest: TypeAlias = tuple[
+type EncodedRequest = tuple[
     Any, Sequence[bytes | None] | None, int, PreparedStatement, bytes, bytes, "EncodedRequest | None"
 ]
 """One execution of a statement, encoded in advance. It is a plain tuple, for speed. Its fields are:

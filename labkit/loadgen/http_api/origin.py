@@ -65,7 +65,7 @@ class Origin:
         if not self.url.startswith("https://"):
             return None
         context = ssl.create_default_context(cadata=self.verify if isinstance(self.verify, str) else None)
-        # Python 3.13 sets this flag, which rejects most certificates that `openssl req` makes with its defaults.
+        # Python sets this flag, which rejects most certificates that `openssl req` makes with its defaults.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if self.verify is False:
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE

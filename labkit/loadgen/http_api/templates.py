@@ -64,7 +64,7 @@ def convert_to_json_value(value: Any) -> Any:
 def _truncate_to_date(value: Any) -> str | None:
     try:
         return None if value is None else datetime.fromisoformat(value).date().isoformat()
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise ValueError("is not a date or a timestamp") from None
 
 

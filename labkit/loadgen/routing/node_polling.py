@@ -34,7 +34,7 @@ def poll_node(
                 if connection is None:
                     connection = stack.enter_context(contextlib.closing(connect(connect_timeout=_CONNECT_TIMEOUT_S)))
                 value = sql.query_with_timeout(connection, query, RESPONSE_TIMEOUT_S)
-            except (ClusterError, psycopg.Error):
+            except ClusterError, psycopg.Error:
                 stack.close()
                 connection, value = None, None
             yield value

@@ -57,7 +57,7 @@ def make_app(nodes: NodePools, metrics: ServiceMetrics) -> Router:
     async def serve_metrics(request: Request) -> Response:
         try:
             encoder, content_type = choose_encoder(request.headers.get("accept", ""))
-        except (TypeError, ValueError):  # choose_encoder fails on malformed version numbers in the Accept header
+        except TypeError, ValueError:  # choose_encoder fails on malformed version numbers in the Accept header
             encoder, content_type = choose_encoder("")
         return Response(encoder(metrics.registry), headers={"Content-Type": content_type})
 

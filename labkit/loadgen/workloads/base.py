@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
 from datetime import date
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
 from uuid import UUID
 
 if TYPE_CHECKING:  # the HTTP service's image has no numpy, and the parameter classes must import without psycopg
@@ -17,9 +17,9 @@ if TYPE_CHECKING:  # the HTTP service's image has no numpy, and the parameter cl
 UUID_OID, TEXT_OID, INT8_OID = 2950, 25, 20
 BATCH_SIZE = 1024  # random values are sampled in batches of this size, which takes under a millisecond
 
-Dataset: TypeAlias = "DatasetSpec"
-Rng: TypeAlias = "np.random.Generator"
-Result: TypeAlias = "pq.abc.PGresult"
+type Dataset = DatasetSpec
+type Rng = np.random.Generator
+type Result = pq.abc.PGresult
 Parameters = list[bytes]
 ResultCheck = Callable[[Result, Parameters], bool]
 ExpectedKeysFunction = Callable[[list[Parameters]], list[bytes]]

@@ -172,7 +172,7 @@ def _find_differences(pairs: Sequence[tuple[Settings, Settings]]) -> list[Settin
 
 def _is_same_setting(one: Setting, other: Setting) -> bool:
     if isinstance(one, tuple) and isinstance(other, tuple):
-        return all(map(_is_same_setting, one, other))
+        return all(map(_is_same_setting, one, other, strict=False))
     if isinstance(one, int | float) and isinstance(other, int | float):
         return math.isclose(one, other, rel_tol=_RELATIVE_TOLERANCE)
     return one == other

@@ -6,7 +6,7 @@ import datetime as dt
 import functools
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Any, Generic, Literal, TypedDict, TypeVar, cast
+from typing import Any, Literal, TypedDict, cast
 
 from pydantic import ConfigDict, Field, field_validator, model_validator
 
@@ -28,7 +28,6 @@ from labkit.results.schema.managed_failover import FaultKind, ManagedFailoverBlo
 from labkit.results.schema.routing import RouteBlock
 
 Scalar = bool | int | float | str | None
-B = TypeVar("B", bound=Block)
 
 
 class RunStartTime(StoredModel):
@@ -281,7 +280,7 @@ class AppendOnlyFileDigest(StoredModel):
     digest: str
 
 
-class RunRecord(StoredModel, Generic[B]):
+class RunRecord[B: Block](StoredModel):
     """The content of run.json. A field that is None or empty has not been recorded."""
 
     model_config = ConfigDict(frozen=False, validate_assignment=True)

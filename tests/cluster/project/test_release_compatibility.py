@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import sys
 import tarfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -46,7 +45,7 @@ def test_run_stored_by_an_earlier_release_is_readable(path: Path, tmp_path: Path
 def unpack(release: Path, clusters: Path) -> None:
     """Put a stored cluster into a folder of clusters, as a user who moves it would. Its files name the old place."""
     with tarfile.open(release / "cluster.tar.xz") as archive:
-        archive.extraction_filter = lambda member, _: member  # as Python before 3.14 does; it is the project's own
+        archive.extraction_filter = lambda member, _: member  # The archive is the project's own
         archive.extractall(clusters)
 
 
@@ -70,9 +69,7 @@ def test_cluster_stored_by_an_earlier_release_starts_and_fails_over(release: Pat
     cluster = labkit.up(storing.CLUSTER, 1)
     with cluster.primary().connect() as connection:
         assert connection.execute("SELECT count(*) FROM mine").fetchone() == (storing.ROWS,)
-    seeded = labkit.seed(cluster, labkit.DatasetSpec(storing.USERS))
-    # Python 3.12 and later use another numpy, which generates different rows, so the table is seeded again.
-    assert seeded.already_there or sys.version_info >= (3, 12)
+    labkit.seed(cluster, labkit.DatasetSpec(storing.USERS))
     gone = lists.list_unannounced_removals(lists.ON_A_CLUSTER)
     assert not gone, "\n".join(gone)
     assert not any(node.control.running() for node in cluster.nodes)

@@ -36,7 +36,7 @@ def odds(noise: Noise, gains: list[float], rounds: int = 4) -> Counter[str]:
     )
     found: Counter[str] = Counter()
     for lows, highs in zip(low - 1, high - 1, strict=True):
-        shown = list(map(classify_gain, lows, highs))
+        shown = list(map(classify_gain, lows, highs, strict=False))
         if "gain" in shown:
             found["right" if gains[int(np.argmax(lows))] > 0 else "wrong"] += 1
         else:

@@ -35,7 +35,7 @@ def find_dependency_profiles(labels: Mapping[str, str], started: Collection[str]
         services = _read_services(labels[f"{PROJECT_LABEL}.config_files"].split(","))
         dependencies = {name for service in started for name in services[service].get("depends_on") or ()}
         profiles = [services[name].get("profiles") for name in dependencies.intersection(started)]
-    except (OSError, ValueError, LookupError, TypeError, AttributeError, yaml.YAMLError):
+    except OSError, ValueError, LookupError, TypeError, AttributeError, yaml.YAMLError:
         return None
     return sorted({str(names[0]) for names in profiles if names})
 

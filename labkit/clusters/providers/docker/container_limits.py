@@ -111,7 +111,7 @@ def find_memory_limit_problem(text: str, capacity: EngineCapacity, name: str) ->
         return None
     try:
         wanted = parse_memory(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return f"{name}: {text!r} is not an amount of memory, such as 512m or 1g"
     if wanted == 0:
         return None

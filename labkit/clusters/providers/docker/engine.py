@@ -268,7 +268,7 @@ class Engine:
             reading: dict[str, Any] = self._client.api.stats(str(container.id), stream=False, one_shot=True)
         return reading
 
-    def stream_stats(self, container: Container) -> Generator[dict[str, Any], None, None]:
+    def stream_stats(self, container: Container) -> Generator[dict[str, Any]]:
         """Yield one reading of a container's statistics per second, for as long as it runs."""
         # Use a separate client: the stream, which another thread reads, keeps its connection busy.
         client = _connect()

@@ -156,7 +156,7 @@ class StatsStream:
     def __init__(
         self,
         request: Callable[[], StatsReading],
-        stream: Callable[[], Generator[StatsReading, None, None]],
+        stream: Callable[[], Generator[StatsReading]],
         is_wanted: Callable[[float], bool],
     ) -> None:
         self._request, self._stream, self._is_wanted = request, stream, is_wanted

@@ -188,7 +188,7 @@ class UsageMeter:
             try:
                 with process.oneshot():
                     times, rss_bytes = process.cpu_times(), process.memory_info().rss
-            except (psutil.NoSuchProcess, psutil.AccessDenied):
+            except psutil.NoSuchProcess, psutil.AccessDenied:
                 if process is self.process:
                     raise
                 continue
@@ -231,7 +231,7 @@ def _explain_missing_io_counters(pid: int) -> str:
             retry_as_owner(pid, lambda: _read_io_bytes(pid))
     except PermissionError:
         return "labkit may not read /proc/PID/io of the server; in a container, add the capability SYS_PTRACE"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return (
             "this kernel has no /proc/PID/io (CONFIG_TASK_IO_ACCOUNTING), "
             "so disk I/O needs pg_stat_io of a running PostgreSQL 18 or later"

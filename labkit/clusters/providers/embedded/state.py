@@ -8,14 +8,13 @@ import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from labkit._internal import files
 from labkit._internal.remedies import Remedy
 from labkit.clusters.system import fallback_folders
 from labkit.errors import ClusterError
 
-T = TypeVar("T")
 SCHEMA_VERSION = 1
 SHARED_DIRECTORIES = "_directories"
 """The parent of the folders from `Cluster.directory`, beside the node folders. No node's name begins like this."""
@@ -156,7 +155,7 @@ def read_creating_folder(folder: Path) -> Path | None:
     return Path(file.read_text(encoding="utf-8")) if file.exists() else None
 
 
-def read_versioned_json(file: Path, schema: int, parse: Callable[[dict[str, Any]], T]) -> T | None:
+def read_versioned_json[T](file: Path, schema: int, parse: Callable[[dict[str, Any]], T]) -> T | None:
     """Read and parse a cluster's versioned JSON file; None if it is missing. Raises ClusterError if damaged."""
     try:
         content = json.loads(file.read_text(encoding="utf-8"))

@@ -67,7 +67,7 @@ class LocationChange:
     def _update_conninfo(self, conninfo: str) -> str:
         try:
             keywords = {name: str(value) for name, value in conninfo_to_dict(conninfo).items()}
-        except (ProgrammingError, UnicodeError):  # PostgreSQL cannot connect with this value either
+        except ProgrammingError, UnicodeError:  # PostgreSQL cannot connect with this value either
             return conninfo
         updated = {name: self.replace_path(value) for name, value in keywords.items()}
         hosts = (keywords.get("hostaddr") or keywords.get("host", "")).split(",")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 from collections.abc import Collection, Mapping
 from functools import cache
-from typing import TYPE_CHECKING, TypeAlias, get_args
+from typing import TYPE_CHECKING, get_args
 
 from labkit.course.exercises.live_cluster import EXERCISES
 from labkit.course.exercises.live_cluster.exercise import LiveClusterExercise
@@ -15,7 +15,7 @@ from labkit.errors import BadInput
 if TYPE_CHECKING:
     from labkit.course.exercises.recorded_runs.grading import RecordedRunExercise
 
-AnyExercise: TypeAlias = "LiveClusterExercise | RecordedRunExercise"
+type AnyExercise = LiveClusterExercise | RecordedRunExercise
 
 
 @cache

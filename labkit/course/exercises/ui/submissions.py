@@ -76,5 +76,5 @@ def _read_newest_first() -> Iterator[object]:
     for line in reversed(files.read_tail(log_path(), _MAX_LINES).splitlines()):
         try:
             yield json.loads(line)
-        except (ValueError, RecursionError):  # a crash or a full disk leaves part of a line
+        except ValueError, RecursionError:  # a crash or a full disk leaves part of a line
             continue

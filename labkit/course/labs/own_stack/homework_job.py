@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import pandas as pd
 
@@ -37,7 +37,6 @@ from labkit.kit.http_api import ApiRequest
 from labkit.kit.measuring.notebook_runs import LABELS_WITHOUT_VERDICT, SERIES_NAMES, record_after_cell
 from labkit.results.store import Run
 
-_Runs = TypeVar("_Runs", Run, list[Run])
 _EXAMPLE_MOVE = "READ_FROM=replicas docker compose up --detach --no-deps backend"
 _RUN_ON_HOST = (
     "the command ran in labkit's container, which may not see your project's folder; "
@@ -104,7 +103,7 @@ class HomeworkJob(StackJob):
         elif (step, pair) != ("before", 1):
             try:
                 wait_for_enter(f"Make your backend read from the {target}, restart it if necessary, and press Enter. ")
-            except (NotImplementedError, EOFError):
+            except NotImplementedError, EOFError:
                 raise BadInput(stack_checks.CANNOT_ASK) from None
 
     def _prepare_first_move(self, stack: ComposeCluster) -> None:
@@ -147,14 +146,14 @@ class HomeworkJob(StackJob):
             failed_requests.check_requests(run)
         return True
 
-    def record(
+    def record[Runs: (Run, list[Run])](
         self,
-        runs: _Runs,
+        runs: Runs,
         step: str,
         pair: int = 1,
         checks: pd.DataFrame | Mapping[str, pd.DataFrame] | None = None,
         table: Mapping[str, Any] | None = None,
-    ) -> _Runs:
+    ) -> Runs:
         """Store the project and the step in a run or a list of runs, so that `open_runs` finds them. Return them.
 
         `step` may also be "before with a quota", "after with a quota" or a replication mode. A run without a label gets

@@ -30,7 +30,7 @@ def plot_acknowledged_writes(run: Run, title: str) -> Figure:
 def _replace_line(axes: Axes, values: npt.NDArray[np.float64]) -> None:
     """Replace the values of a plot's line, and scale the y axis so that the labels of events keep their room."""
     line = axes.lines[0]
-    old_peak = np.max(line.get_ydata())
+    old_peak = np.asarray(line.get_ydata(), float).max()
     headroom = axes.get_ylim()[1] / old_peak if old_peak else 1.1
     line.set_ydata(values)
     axes.set_ylim(0, headroom * values.max() or 1.0)

@@ -123,6 +123,6 @@ async def _read_click(request: Request) -> dict[str, object] | None:
             if len(body) > _MAX_CLICK_BYTES:
                 return None
         click = json.loads(body)
-    except (ClientDisconnect, ValueError, RecursionError):
+    except ClientDisconnect, ValueError, RecursionError:
         return None
     return click if isinstance(click, dict) else None

@@ -162,7 +162,7 @@ class Etcd:
                 raise ClusterError("etcd has exited", node=agent.name, log_tail=agent.log_tail())
             try:
                 return str(request_json(port, "/health", tls=self._create_ssl_context()).get("health")) == "true"
-            except (HttpStatusError, NoHttpResponse):
+            except HttpStatusError, NoHttpResponse:
                 return False
 
         wait_until(is_member_healthy, _READY_TIMEOUT_S, f"{agent.name} to be healthy", interval_s=0.02)

@@ -164,7 +164,7 @@ def _call_with_c_semantics(function: Callable[..., float], fallback: Callable[..
     """Call a math function. Where Python raises an error, return infinity or NaN from `fallback`, as C would."""
     try:
         return function(*values)
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         with np.errstate(all="ignore"):
             return float(fallback(*values))
 
