@@ -7,6 +7,8 @@ import contextlib
 import heapq
 import multiprocessing
 import random
+import select
+import selectors
 import socket
 import subprocess
 import time
@@ -67,6 +69,14 @@ class _Scheduler:
         return (intervals + more_intervals) * interval_s + pause_s + running_s
 
 
+class _PreciseSelector(selectors.DefaultSelector):
+    """Waits to the microsecond. With epoll's timeout, which is rounded up, a response can be 2 ms late."""
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        select.select([self], [], [], timeout)
+        return super().select(0)
+
+
 class _Client(asyncio.Protocol):
     """One connection, whose requests each arrive in a single read."""
 
@@ -98,7 +108,7 @@ async def _listen(backends: Sequence[Backend], pipe: Connection) -> None:
 
 
 def _run(backends: Sequence[Backend], pipe: Connection) -> None:
-    asyncio.run(_listen(backends, pipe))
+    asyncio.run(_listen(backends, pipe), loop_factory=lambda: asyncio.SelectorEventLoop(_PreciseSelector()))
 
 
 @contextlib.contextmanager
