@@ -85,6 +85,13 @@ def _close_descriptors(*descriptors: int) -> None:
 class _WorkerProcess(context.SpawnProcess):
     _Popen = staticmethod(_SpawnWithoutMain)
 
+    def terminate(self) -> None:
+        """Send SIGKILL, because a load generator ignores SIGTERM.
+
+        After one worker has died, the pool terminates the others, and blocks every `submit` until they have exited.
+        """
+        self.kill()
+
 
 class _WorkerSpawnContext(context.SpawnContext):
     Process = _WorkerProcess

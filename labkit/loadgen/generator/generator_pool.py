@@ -368,9 +368,7 @@ class GeneratorPool:
         if self.is_local:
             if not self._closing:
                 self._closing = True
-                if not self.are_workers_alive():
-                    self.kill()  # after a worker dies, the executor sends the others SIGTERM, which they ignore
-                elif not all(future.done() for future in self._preloading):
+                if not all(future.done() for future in self._preloading):
                     with contextlib.suppress(BrokenExecutor):
                         self.wait_ready()
                     self.kill()  # No load has run yet, and a large dataset would take minutes.
