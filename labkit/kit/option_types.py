@@ -11,7 +11,7 @@ from labkit._internal.names import Policy
 from labkit.loadgen.generator.arrivals import ArrivalKind
 from labkit.results.schema.run_record import Scalar
 
-type Integer = int | np.integer[Any]
+Integer = int | np.integer[Any]
 
 
 class _SharedKeywords(TypedDict, total=False):

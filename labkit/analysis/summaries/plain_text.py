@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 from collections.abc import Callable, Iterator, Sequence
 
 from labkit._internal.number_formatting import format_number, format_quantity, format_relative_change
@@ -153,13 +152,19 @@ def render_table(
     return _align_columns(columns)
 
 
+def _count_common_start(first: str, second: str) -> int:
+    """Return the number of characters with which both texts begin."""
+    differing = (index for index, (left, right) in enumerate(zip(first, second, strict=False)) if left != right)
+    return next(differing, min(len(first), len(second)))
+
+
 def _truncate_labels(labels: Sequence[str], width: int) -> list[str]:
     """Truncate labels at their end. If several would then look the same, show the part in which they differ."""
     truncated = {label: truncate(label, width) for label in labels}
     shown, head, tail = dict(truncated), width // 3, width - width // 3 - 1
     for label, short in truncated.items():
         if short != label and (alike := [other for other in truncated if other != label and truncated[other] == short]):
-            differs_at = max(len(os.path.commonprefix([label, other])) for other in alike)  # noqa: RUF071
+            differs_at = max(_count_common_start(label, other) for other in alike)
             rest = label[max(head, min(differs_at - tail // 2, len(label) - tail)) :]
             shown[label] = f"{label[:head]}…{rest if len(rest) <= tail else rest[: tail - 1] + '…'}"
     return [shown[label] for label in labels]

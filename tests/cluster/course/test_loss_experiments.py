@@ -6,7 +6,7 @@ import pytest
 import labkit
 from labkit.clusters.waiting import wait_until
 from labkit.course.labs import kill_finding
-from labkit.course.labs.own_stack.kill_report import _describe_disconnections
+from labkit.course.labs.own_stack.kill_report import _describe_fault
 from labkit.course.labs.own_stack.loss_report import _describe_isolated_commits
 from labkit.course.labs.sync_rep_waits import count_waiting_commits
 from labkit.kit import waiting_commits
@@ -43,7 +43,7 @@ def test_writes_too_slow_for_an_inference_are_observed_in_sync_rep():
             old.kill()
     assert count_waiting_commits(writes.run) == 2
     assert kill_finding.judge_isolated_commits(writes.run, "ANY 1") in ("stopped", "waited")
-    description = _describe_disconnections(writes.run)
+    description = _describe_fault(writes.run)
     assert f"disconnected {last.name}, by setting `primary_slot_name`" in description
     assert f"stopped {first.name}" in description
 

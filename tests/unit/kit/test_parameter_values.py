@@ -73,8 +73,8 @@ def try_build(kind: type[Parameters], values: dict[str, Any]) -> tuple[Parameter
 @settings(suppress_health_check=[HealthCheck.filter_too_much, HealthCheck.too_slow])
 def test_parameters_round_trip_through_dict_json_yaml_and_strings(name: str, data: st.DataObject) -> None:
     kind = KINDS[name]
-    names = data.draw(st.sets(st.sampled_from(sorted(kind().as_dict())), min_size=1, max_size=4), "which")
-    asked = {each: data.draw(scalars(kind, each), each) for each in sorted(names)}
+    names = data.draw(st.sets(st.sampled_from(sorted(kind().as_dict())), min_size=1, max_size=4), label="which")
+    asked = {each: data.draw(scalars(kind, each), label=each) for each in sorted(names)}
     made, problems = try_build(kind, asked)
     problems = [problem for problem in problems if "is not a workload" not in problem]  # random text names none
     assert not [problem for problem in problems if "out of range" in problem or "is not" in problem]

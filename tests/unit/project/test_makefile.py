@@ -24,8 +24,11 @@ import pathlib, sys
 with (pathlib.Path(__file__).parent / "calls").open("a") as calls:
     print(sys.prefix, *sys.argv[1:], file=calls)
 """
-# Skips .pth files below a folder whose name begins with a dot, as Python does in iCloud.
-ICLOUD_HOOK = "import os, site; '/.venv/' in os.path.realpath(sitedir) and setattr(site, 'addpackage', lambda *_: None)"
+# Undoes the editable installation's .pth file below a folder whose name begins with a dot: in iCloud, Python skips it.
+ICLOUD_HOOK = (
+    "import os, sys; is_hidden = os.path.realpath(sys.prefix).endswith('/.venv') and not os.getenv('PYTHONPATH'); "
+    "sys.path[:] = [path for path in sys.path if not (is_hidden and os.path.exists(f'{path}/stub.py'))]"
+)
 # Runs the relocation script as on macOS with hidden files, and prints each change of flags.
 AS_ON_MACOS = """
 import os, runpy, shutil, stat, subprocess, sys, types, venv
