@@ -6,7 +6,7 @@ import bisect
 import re
 import textwrap
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from labkit._internal.log_translations import KILLED_BY_SIGNAL_9, NO_CONNECTION_SLOT
@@ -249,22 +249,30 @@ def _describe_server_error(run: Run, failed: Sequence[LoadBlock]) -> Iterator[Ob
     """Describe the most frequent error that fits the failed requests, or else a shortage of connection slots."""
     if not failed:
         return
-    logged, _, incomplete_nodes = _read_unexpected_entries(run)
+    logged, _, _ = _read_unexpected_entries(run)
     is_in_load = _make_time_filter(run, failed)
     by_template = group_by([e for e in logged if is_in_load(e.t_ns)], lambda error: _VALUE.sub("…", error.message))
     if not by_template:
         return
-    requests = read_failed_requests(run, failed)
-    fitting = [name for name, errors in by_template.items() if requests.coincide_with([e.t_ns for e in errors])]
-    together = [error for template in fitting for error in by_template[template]]  # such as several missing tables
-    is_truncated = any(error.node in incomplete_nodes for error in together)
-    if not requests.are_covered_by([error.t_ns for error in together], is_log_truncated=is_truncated):
-        fitting = []
+    fitting = _list_fitting_templates(run, failed, by_template)
     # A server without a free slot refuses the backend too, whichever client the log shows.
     if candidates := fitting or list(filter(_NO_CONNECTION_SLOT.search, by_template)):
         template = max(candidates, key=lambda template: len(by_template[template]))
         phrase = _describe_errors(run, failed, template, by_template[template])
         yield ObservedFact(phrase, SERVER_ERROR_TAG, bool(fitting) and _has_mostly_hard_failures(failed))
+
+
+def _list_fitting_templates(
+    run: Run, failed: Sequence[LoadBlock], by_template: Mapping[str, Sequence[_LoggedError]]
+) -> list[str]:
+    """List the errors whose times fit the failed requests; none unless they together account for those requests."""
+    requests = read_failed_requests(run, failed)
+    fitting = [name for name, errors in by_template.items() if requests.coincide_with([e.t_ns for e in errors])]
+    together = [error for template in fitting for error in by_template[template]]  # such as several missing tables
+    incomplete_nodes = _read_unexpected_entries(run).incomplete_nodes
+    is_truncated = any(error.node in incomplete_nodes for error in together)
+    is_covered = requests.are_covered_by([error.t_ns for error in together], is_log_truncated=is_truncated)
+    return fitting if is_covered else []
 
 
 def _describe_errors(run: Run, failed: Sequence[LoadBlock], template: str, errors: Sequence[_LoggedError]) -> str:
