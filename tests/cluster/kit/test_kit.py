@@ -27,7 +27,8 @@ cluster, query = labkit.up("shared"), "SELECT key FROM labkit_inserts WHERE load
 with labkit.background_load(cluster, "insert", vus=2, rate=None, think_s=0.01) as load:
     wait_until(lambda: len(cluster.primary().sql(query, [load.run.path.name])) == 20, 60, "rows")
     print(load.run.path, flush=True)
-    time.sleep(120)
+    for _ in range(1200):  # Python handles a signal that arrives just before a sleep only after that sleep.
+        time.sleep(0.1)
 """
 
 
