@@ -51,8 +51,6 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 if TYPE_CHECKING:
     import pandas as pd
 
-    from labkit.ha.failover.steps import FailoverSteps
-
 
 @dataclass(frozen=True)
 class ReplicaLag:
@@ -762,16 +760,6 @@ class Cluster(UserFacing):
         with self._operation("rejoin", target.name):
             mark_effect()
             return entry_points.rejoin(self, target)
-
-    def _select_failover_steps(self) -> type[FailoverSteps]:
-        """Return the class that implements the steps of a failover for this cluster's provider."""
-        if self.provider == "compose":
-            from labkit.ha.failover import compose_steps  # loads the Docker SDK
-
-            return compose_steps.ComposeFailoverSteps
-        from labkit.ha.failover import steps
-
-        return steps.FailoverSteps
 
     def _resolve_node_name(self, node: Node | str | None) -> str:
         return "" if node is None or node == "" else self.node(node).name

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable, Sequence
 from functools import cached_property
+from typing import override
 
 from psycopg.conninfo import conninfo_to_dict
 
@@ -12,7 +14,7 @@ from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names
-from labkit.clusters import sql
+from labkit.clusters import promotion, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose import checks, managers, primaries, records, replication, replication_access
@@ -20,117 +22,126 @@ from labkit.clusters.providers.provider_metadata import COMPOSE
 from labkit.clusters.waiting import becomes_true_within
 from labkit.errors import ClusterError
 from labkit.ha.failover import progress_journal, rules
-from labkit.ha.failover.steps import FailoverSteps
-from labkit.results import failover_steps
+from labkit.ha.failover.old_primary import OldPrimary
+from labkit.ha.failover.provider_steps import ProviderSteps
 
 _RECEIVER_EXIT_S = 2.0
+_SYNC_SETTING = "synchronous_standby_names"
 
 
-class ComposeFailoverSteps(FailoverSteps):
+class ComposeSteps(ProviderSteps):
     """The steps of a failover in a Compose project. A replica's primary_conninfo is never cleared, only repointed."""
 
     @cached_property
     def _standby_names(self) -> dict[str, str | None]:
-        return replication.read_standby_names(self.cluster.nodes)
+        return replication.read_standby_names(self._cluster.nodes)
 
-    def promote(self) -> Node:
-        """Record what `undo_failover` needs, and promote the candidate."""
-        if failover_steps.FENCE.name in self.times_ns:  # otherwise the step reports what must come first
-            session = self._get_session(self._require_chosen_replica())
-            timeline = sql.read_newest_timeline(session) - int(sql.read_role(session) == "primary")
-            controls = [replication.get_control(node) for node in self.cluster.nodes]
-            is_resumed = self._promoted is not None or self._progress.promoting is not None
-            records.record_promotion(controls, self.old.name, timeline, is_resumed=is_resumed)
-        return super().promote()
-
-    def repoint(self) -> list[str]:
-        """Let the other replicas in, point them at the new primary, and explain how to keep the old primary down."""
-        for name in self._followers.eligible_replica_names:
-            with contextlib.suppress(ClusterError):  # the repoint names the cause if the replica is still refused
-                self._admit_replica(self.cluster.node(name), self._require_chosen_replica())
-        followers = super().repoint()
-        primaries.warn_about_return(self.old, is_fenced=replication.get_control(self.old).starts_as_replica())
-        checks.warn_about_restarts(self._require_chosen_replica(), self.cluster.nodes)
-        return followers
-
-    def _admit_replica(self, replica: Node, new: Node) -> None:
-        """Copy the old primary's replication lines to the new primary, if its pg_hba.conf refuses `replica`."""
-        keywords = conninfo_to_dict(replica.settings(["primary_conninfo"])["primary_conninfo"])
-        keywords |= replication.find_upstream_address(new)
-        if replication_access.HBA_FILE not in replication_access.find_refusal(
-            replication.get_control(replica), keywords
-        ):
-            return
-        if lines := replication_access.copy_replication_lines(*map(replication.get_control, (self.old, new))):
-            new.reload()
-            cause = f"the pg_hba.conf of {new.name} refused {replica.name}"
-            log.warning(
-                "%s, so labkit added these lines of %s: %s", cause, self.old.name, redact_passwords("; ".join(lines))
-            )
-
-    def _prepare_nodes(self) -> None:
-        if error := primaries.describe_several_primaries(self.cluster.nodes):
+    @override
+    def prepare_nodes(self, resources: contextlib.ExitStack) -> None:
+        nodes = self._cluster.nodes
+        if error := primaries.describe_several_primaries(nodes):
             raise error
-        records.StackRecords.of(replication.get_control(self.cluster.nodes[0])).check_no_undo_is_unfinished()
-        managers.check_unmanaged(self.cluster.nodes, "promotion")
-        for node in self.cluster.nodes:
+        records.StackRecords.of(replication.get_control(nodes[0])).check_no_undo_is_unfinished()
+        managers.check_unmanaged(nodes, "promotion")
+        for node in nodes:
             node.conninfo()  # forgets a stopped container's address, which another server may have by now
-            self._resources.enter_context(replication.get_control(node).reuse_sidecar())
-        discard_outdated_journal(self.cluster)
-        super()._prepare_nodes()
+            resources.enter_context(replication.get_control(node).reuse_sidecar())
+        discard_outdated_journal(self._cluster)
 
-    def _describe_weakened_sync(self, quorum: SyncReplicationSetting) -> str:
-        warning = rules.describe_weakened_sync(self._require_sync_setting(), quorum, "`synchronous()` raises it again")
-        new = self._get_session(self._require_chosen_replica())
-        # The command line overrides the lowered value.
-        if not warning or replication.is_set_on_command_line(new, "synchronous_standby_names"):
-            return ""
-        return warning
+    @override
+    def prepare_survey(self, old_primary: OldPrimary) -> None:
+        earlier_names = [node.application_name for node in self._cluster.nodes]
+        old_primary.standby_names = [name for name in (*earlier_names, *self._standby_names.values()) if name]
+        old_primary.shares_sync_setting = False
 
-    def _survey_nodes(self) -> None:
-        earlier_names = [node.application_name for node in self.cluster.nodes]
-        self._old_primary.standby_names = [name for name in (*earlier_names, *self._standby_names.values()) if name]
-        self._old_primary.shares_sync_setting = False
-        super()._survey_nodes()
-
-    def _stop_wal_receivers(self) -> None:
+    @override
+    def stop_wal_receivers(
+        self, old: Node, survivors: Sequence[Node], deadline_s: float, upstreams: dict[str, str]
+    ) -> None:
         """Let the WAL receivers write what they have been sent, and exit.
 
         Those of a hung primary keep running. The fence step kills that primary, and then surveys the replicas again.
         """
-        if not self.old.control.running():
-            sessions = [session for name, session in self._sessions.items() if name not in self._upstreams]
+        if not old.control.running():
+            sessions = [session for name, session in self._sessions.items() if name not in upstreams]
             becomes_true_within(lambda: not any(map(sql.has_wal_receiver, sessions)), _RECEIVER_EXIT_S)
 
-    def _reattach_replicas(self) -> None:
+    @override
+    def reattach_replicas(self, old: Node, upstreams: dict[str, str]) -> None:
         """Do nothing, because the replicas still point at the old primary."""
 
-    def _order_sync_standby_names(self) -> list[str]:
-        return replication.quote_standby_names([self._standby_names[n] for n in super()._order_sync_standby_names()])
-
-    def _run_preflight_checks(self, new: Node, *, check_standby_signal: bool = True) -> tuple[list[str], list[Remedy]]:
+    @override
+    def find_preflight_problems(self, new: Node) -> tuple[list[str], list[Remedy]]:
         """Also refuse a candidate whose commits would hang, because labkit cannot lower its synchronous setting."""
-        control = replication.get_control(new)
-        if "standby.signal" in control.list_mounted_entries():
-            check_standby_signal = False  # The mount's own problem has a more exact remedy.
-        problems, remedies = super()._run_preflight_checks(new, check_standby_signal=check_standby_signal)
+        control, session = replication.get_control(new), self._sessions[new.name]
+        # A mounted standby.signal is among the mounts' problems, with a more exact remedy.
+        is_signal_mounted = "standby.signal" in control.list_mounted_entries()
+        found = promotion.find_preflight_problems(session, check_standby_signal=not is_signal_mounted)
+        problems, remedies = [f"{new.name}: {problem}" for problem in found], []
         for mounted in checks.find_mount_problems(control):
             problems.append(f"{new.name}: {mounted.problem}")
             remedies.append(make_text_remedy(mounted.remedy))
-        session, name = self._get_session(new), "synchronous_standby_names"
-        if replication.is_set_on_command_line(session, name) and (value := sql.read_settings(session, [name])[name]):
-            listed = {standby.lower() for standby in list_standby_names(value)}
-            others = [
-                self._standby_names[other] or ""
-                for other, connection in self._sessions.items()
-                # A replica whose command line sets primary_conninfo cannot be repointed.
-                if other != new.name and not replication.is_set_on_command_line(connection, "primary_conninfo")
-            ]
-            available = sum("*" in listed or other.lower() in listed for other in others)
-            if available < SyncReplicationSetting.from_standby_names(value).k:
-                problems.append(f"commits on {new.name} would hang: its command line sets {name} to {value!r}")
+        if replication.is_set_on_command_line(session, _SYNC_SETTING):
+            value = sql.read_settings(session, [_SYNC_SETTING])[_SYNC_SETTING]
+            if value and self._lacks_standbys(new, value):
+                problems.append(f"commits on {new.name} would hang: its command line sets {_SYNC_SETTING} to {value!r}")
                 remedies.append(make_text_remedy(f"remove that option from the command of {new.name}, and restart it"))
         return problems, remedies
+
+    def _lacks_standbys(self, new: Node, standby_names: str) -> bool:
+        """Return whether fewer replicas can follow `new` than this value of synchronous_standby_names requires."""
+        listed = {standby.lower() for standby in list_standby_names(standby_names)}
+        others = [
+            self._standby_names[other] or ""
+            for other, connection in self._sessions.items()
+            # A replica whose command line sets primary_conninfo cannot be repointed.
+            if other != new.name and not replication.is_set_on_command_line(connection, "primary_conninfo")
+        ]
+        available = sum("*" in listed or other.lower() in listed for other in others)
+        return available < SyncReplicationSetting.from_standby_names(standby_names).k
+
+    @override
+    def prepare_promotion(self, old: Node, new: Node, *, is_resumed: bool) -> None:
+        """Record what `undo_failover` needs."""
+        session = self._sessions[new.name]
+        timeline = sql.read_newest_timeline(session) - int(sql.read_role(session) == "primary")
+        controls = [replication.get_control(node) for node in self._cluster.nodes]
+        records.record_promotion(controls, old.name, timeline, is_resumed=is_resumed)
+
+    @override
+    def admit_replicas(self, old: Node, new: Node, replica_names: Iterable[str]) -> None:
+        for name in replica_names:
+            with contextlib.suppress(ClusterError):  # the repoint names the cause if the replica is still refused
+                _admit_replica(self._cluster.node(name), old, new)
+
+    @override
+    def name_standbys(self, node_names: list[str]) -> list[str]:
+        return replication.quote_standby_names([self._standby_names[name] for name in node_names])
+
+    @override
+    def describe_weakened_sync(self, new: Node, before: SyncReplicationSetting, after: SyncReplicationSetting) -> str:
+        warning = rules.describe_weakened_sync(before, after, "`synchronous()` raises it again")
+        # The command line overrides the lowered value.
+        if not warning or replication.is_set_on_command_line(self._sessions[new.name], _SYNC_SETTING):
+            return ""
+        return warning
+
+    @override
+    def warn_about_restarts(self, old: Node, new: Node) -> None:
+        primaries.warn_about_return(old, is_fenced=replication.get_control(old).starts_as_replica())
+        checks.warn_about_restarts(new, self._cluster.nodes)
+
+
+def _admit_replica(replica: Node, old: Node, new: Node) -> None:
+    """Copy the old primary's replication lines to the new primary, if its pg_hba.conf refuses `replica`."""
+    keywords = conninfo_to_dict(replica.settings(["primary_conninfo"])["primary_conninfo"])
+    keywords |= replication.find_upstream_address(new)
+    if replication_access.HBA_FILE not in replication_access.find_refusal(replication.get_control(replica), keywords):
+        return
+    if lines := replication_access.copy_replication_lines(*map(replication.get_control, (old, new))):
+        new.reload()
+        cause = f"the pg_hba.conf of {new.name} refused {replica.name}"
+        log.warning("%s, so labkit added these lines of %s: %s", cause, old.name, redact_passwords("; ".join(lines)))
 
 
 def discard_outdated_journal(cluster: Cluster) -> None:

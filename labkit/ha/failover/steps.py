@@ -57,6 +57,7 @@ from labkit.ha.failover.outcome import (
 from labkit.ha.failover.partitioned_nodes import freeze_partitioned_nodes, hide_partitioned_nodes
 from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.progress_journal import FailoverProgress
+from labkit.ha.failover.provider_steps import ProviderSteps
 from labkit.ha.failover.rules import FailoverSafetyRule
 from labkit.results import failover_steps
 from labkit.results.failover_steps import StepDefinition
@@ -117,12 +118,6 @@ class FailoverSteps(UserFacing):
         logging: ReportedLogging | None = None,
         quiet: bool = False,
     ) -> None:
-        # Switch to the provider's steps here: a __new__ method would hide this signature from help().
-        own_class, provider_class = type(self), cluster._select_failover_steps()
-        if own_class is FailoverSteps:
-            self.__class__ = provider_class
-        elif provider_class not in own_class.__mro__:  # a user's subclass keeps its overrides
-            self.__class__ = type(own_class.__name__, (own_class, provider_class), {})
         standalone_nodes.reload_nodes(cluster)
         old = cluster.node(old) if isinstance(old, str) else old
         cluster.check_may_be_changed(Operation.FAILOVER)
@@ -146,6 +141,7 @@ class FailoverSteps(UserFacing):
         self.times_ns: dict[str, int] = {}
         """The time at which each step ended, on the monotonic clock, by step name."""
         self._sessions = dict(sessions or {})
+        self._provider = _create_provider_steps(cluster, self._sessions)
         self._followers = FollowingReplicas(cluster, self._sessions)
         self.left_behind = self._followers.left_behind
         """For each replica that cannot follow the new primary now, an error with the reason and remedies."""
@@ -155,7 +151,9 @@ class FailoverSteps(UserFacing):
         self._resources, self._frozen_nodes = contextlib.ExitStack(), contextlib.ExitStack()
         try:
             self._resources.enter_context(progress_journal.hold_failover_lock(cluster))
-            self._prepare_nodes()
+            self._provider.prepare_nodes(self._resources)
+            if self.policy.fences:
+                self._frozen_nodes.enter_context(freeze_partitioned_nodes(cluster))
             saved_progress = progress_journal.read_failover_progress(cluster)
             self.old = old or (
                 cluster.node(saved_progress.old) if saved_progress else old_primary.identify_failed_primary(cluster)
@@ -280,6 +278,9 @@ class FailoverSteps(UserFacing):
         Raises ClusterError, with the end of the server log, if the promotion fails. Raises Refused if promoting the
         next candidate would lose commits, or WaitTimeout if the promotion takes too long.
         """
+        if failover_steps.FENCE.name in self.times_ns:  # otherwise the step reports what must come first
+            is_resumed = self._promoted is not None or self._progress.promoting is not None
+            self._provider.prepare_promotion(self.old, self._require_chosen_replica(), is_resumed=is_resumed)
         with self._track_step(failover_steps.PROMOTE) as details:
             crashed: dict[str, ClusterError] = {}
             while self._promoted is None and (crash := self._try_promote_replica(self._require_chosen_replica())):
@@ -333,6 +334,7 @@ class FailoverSteps(UserFacing):
         """
         with self._track_step(failover_steps.REPOINT) as details:
             new = self._require_chosen_replica()
+            self._provider.admit_replicas(self.old, new, self._followers.eligible_replica_names)
             expected_followers = len(self._followers.eligible_replica_names)
             setting = self._require_sync_setting()
             direct_needed = 0 if setting.mode == "off" else setting.k - self._is_old_primary_a_standby()
@@ -345,7 +347,7 @@ class FailoverSteps(UserFacing):
             if not self.policy.hold_writes or len(followers) < expected_followers:
                 sync_settings = sync_replication.build_node_settings(quorum, self._order_sync_standby_names())
                 sql.alter_system_and_reload(self._get_session(new), sync_settings)
-            self.weakened = self._describe_weakened_sync(quorum)
+            self.weakened = self._provider.describe_weakened_sync(new, setting, quorum)
             details |= {"followers": followers, "left_behind": self._followers.describe_excluded_replicas()}
         if self.old in self._fenced_nodes:
             fencing.reset_stale_upstream(self.old)
@@ -353,6 +355,7 @@ class FailoverSteps(UserFacing):
         progress_journal.remove_failover_progress(self.cluster)
         streaming = [new, *map(self.cluster.node, followers)]
         disconnection.release_held_slots(streaming, streaming)
+        self._provider.warn_about_restarts(self.old, new)
         return followers
 
     def warn_about_logical_replication(self) -> list[str]:
@@ -378,7 +381,7 @@ class FailoverSteps(UserFacing):
     def abort(self) -> None:
         """Abort the failover because the old primary is back, and point the replicas at it again."""
         surviving_replicas.connect_to_responsive_nodes(self._surviving_nodes, self._sessions)
-        self._reattach_replicas()
+        self._provider.reattach_replicas(self.old, self._upstreams)
         progress_journal.remove_failover_progress(self.cluster)
 
     def run(self, on_promoted: Callable[[Node], None] | None = None) -> Node:
@@ -401,13 +404,6 @@ class FailoverSteps(UserFacing):
         return self._require_chosen_replica()
 
     # --- helpers --------------------------------------------------------------------------------------------------
-
-    def _prepare_nodes(self) -> None:
-        if self.policy.fences:
-            self._frozen_nodes.enter_context(freeze_partitioned_nodes(self.cluster))
-
-    def _describe_weakened_sync(self, quorum: SyncReplicationSetting) -> str:
-        return rules.describe_weakened_sync(self._require_sync_setting(), quorum)
 
     def _record_outcome(self, new: Node) -> None:
         """Check the planned loss against the new timeline, store the result on the cluster, and log the warnings."""
@@ -517,6 +513,7 @@ class FailoverSteps(UserFacing):
 
     def _survey_nodes(self) -> None:
         """Stop the WAL receivers, read each survivor's state, and find the old primary's last LSN and sync setting."""
+        self._provider.prepare_survey(self._old_primary)
         others = self._surviving_nodes
         surviving_replicas.connect_to_responsive_nodes(others, self._sessions)
         self._record_upstreams()
@@ -552,12 +549,7 @@ class FailoverSteps(UserFacing):
             self._save_progress(upstreams=upstreams)
 
     def _stop_wal_receivers(self) -> None:
-        surviving_replicas.stop_wal_receivers(
-            self.old, self._surviving_nodes, self._sessions, self.policy.deadline_s, self._upstreams
-        )
-
-    def _reattach_replicas(self) -> None:
-        surviving_replicas.reattach_to_old_primary(self.old, self.cluster, self._sessions, self._upstreams)
+        self._provider.stop_wal_receivers(self.old, self._surviving_nodes, self.policy.deadline_s, self._upstreams)
 
     def _decide_on_candidate(self) -> PromotionDecision:
         decision = self._old_primary.choose_successor(self._survivors, self.policy.max_lag_bytes, self.policy.to)
@@ -581,17 +573,16 @@ class FailoverSteps(UserFacing):
             self._undo_and_refuse(list(decision.refusals), overridable=True, remedies=[restart, *decision.remedies])
         return decision
 
-    def _run_preflight_checks(self, new: Node, *, check_standby_signal: bool = True) -> tuple[list[str], list[Remedy]]:
+    def _run_preflight_checks(self, new: Node) -> tuple[list[str], list[Remedy]]:
         surveyed = next(s for s in self._survivors if s.name == new.name)
         others = {
             self.cluster.node(name): session
             for name, session in self._sessions.items()
             if name not in (new.name, self.old.name)
         }
-        session = self._get_session(new)
-        own_problems = promotion.find_preflight_problems(session, check_standby_signal=check_standby_signal)
-        problems, remedies = _find_promotion_problems(new, session, surveyed, self.old, others)
-        return [*(f"{new.name}: {problem}" for problem in own_problems), *problems], remedies
+        own_problems, own_remedies = self._provider.find_preflight_problems(new)
+        problems, remedies = _find_promotion_problems(new, self._get_session(new), surveyed, self.old, others)
+        return [*own_problems, *problems], [*own_remedies, *remedies]
 
     def _try_promote_replica(self, new: Node) -> ClusterError | None:
         """Promote a replica. If it dies while still in recovery, leave it a replica and return the error."""
@@ -627,10 +618,11 @@ class FailoverSteps(UserFacing):
 
     def _order_sync_standby_names(self) -> list[str]:
         """Return the names for the new primary's synchronous_standby_names, with the available replicas first."""
-        return rules.order_sync_standby_names(
+        node_names = rules.order_sync_standby_names(
             (n.name for n in self.cluster.nodes if n is not self._require_chosen_replica()),
             self._followers.eligible_replica_names,
         )
+        return self._provider.name_standbys(node_names)
 
     def _choose_sync_setting(self, *, hold_writes: bool) -> SyncReplicationSetting:
         """Return the old primary's synchronous replication setting, capped at the number of replicas able to follow.
@@ -653,7 +645,7 @@ class FailoverSteps(UserFacing):
 
     def _undo_and_refuse(self, reasons: list[str], *, overridable: bool, remedies: Sequence[Remedy] = ()) -> NoReturn:
         """Undo the failover's changes and raise Refused. Nodes stay fenced if a promotion was already requested."""
-        self._reattach_replicas()
+        self._provider.reattach_replicas(self.old, self._upstreams)
         if self._progress.promoting is None:
             fenced_nodes = {*self._fenced_nodes, *([self.old] if self._progress.fenced else [])}
             if self.old in {node for node in fenced_nodes if fencing.remove_standby_signal(node)}:
@@ -680,6 +672,14 @@ class FailoverSteps(UserFacing):
             return [action(node) for node in nodes]
         except ClusterError as error:
             self._undo_and_refuse([f"{error.node}: {error.reason}"], overridable=False, remedies=error.remedies)
+
+
+def _create_provider_steps(cluster: Cluster, sessions: dict[str, sql.Connection]) -> ProviderSteps:
+    if cluster.provider == "compose":
+        from labkit.ha.failover.compose_steps import ComposeSteps  # loads the Docker SDK
+
+        return ComposeSteps(cluster, sessions)
+    return ProviderSteps(cluster, sessions)
 
 
 def _describe_loss(decision: PromotionDecision) -> dict[str, str]:
