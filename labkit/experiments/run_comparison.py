@@ -7,8 +7,8 @@ import inspect
 import itertools
 import traceback
 import warnings
-from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pandas as pd
@@ -56,34 +56,7 @@ _METRIC_ALIASES = (("p50_ms", "read_p50_ms"), ("p50_ms", "commit_p50_ms"), ("rto
 """(metric, alias) pairs for experiments that use another column name. If a table has two aliases, the first is used."""
 
 
-class CompareFunction[**P, R]:
-    """The type of `labkit.compare`: a function that also has these members."""
-
-    ARMS = comparison_statistics.ARMS
-    METRICS = comparison_statistics.METRICS
-    arms = staticmethod(comparison_statistics.arms)
-    parameters = staticmethod(comparison_statistics.parameters)
-    runs = staticmethod(comparison_statistics.runs)
-    sides = staticmethod(comparison_statistics.sides)
-    together = staticmethod(comparison_statistics.together)
-
-    if TYPE_CHECKING:
-
-        def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
-
-
-def _add_members[**P, R](function: Callable[P, R]) -> CompareFunction[P, R]:
-    """Give a function the members of `CompareFunction`. It stays a plain function, for `help()` and pickle."""
-    for name in vars(CompareFunction):
-        if not name.startswith("_"):
-            setattr(function, name, getattr(CompareFunction, name))
-    return cast("CompareFunction[P, R]", function)
-
-
-@_add_members
-def compare(
-    before: RunReference | Sequence[RunReference], after: RunReference | Sequence[RunReference]
-) -> MetricIndexedFrame:
+class CompareFunction:
     """Compare the metrics of a baseline and a candidate. Pass each as a run, a run name, a list of runs or a label.
 
         assert labkit.compare(before, after).loc["p99_ms", "relative_high"].max() < 0.1
@@ -118,15 +91,30 @@ def compare(
 
     To compare the arms within one run, call `labkit.compare.arms(run)`.
     """
-    baseline, candidate = resolve_runs(before), resolve_runs(after)
-    _check_comparable(baseline, candidate)
-    comparison = _Comparison(baseline, candidate)
-    if not comparison.pairs:
-        raise BadInput(explain_nothing_in_common(comparison.runs))
-    for message in comparison.list_warnings():
-        warnings.warn(message, stacklevel=_find_caller_stacklevel())
-    rows = [comparison.build_row(pair, metric) for metric in comparison.list_metrics() for pair in comparison.pairs]
-    return MetricIndexedFrame(rows).set_index("metric")
+
+    ARMS = comparison_statistics.ARMS
+    METRICS = comparison_statistics.METRICS
+    arms = staticmethod(comparison_statistics.arms)
+    parameters = staticmethod(comparison_statistics.parameters)
+    runs = staticmethod(comparison_statistics.runs)
+    sides = staticmethod(comparison_statistics.sides)
+    together = staticmethod(comparison_statistics.together)
+
+    def __call__(
+        self, before: RunReference | Sequence[RunReference], after: RunReference | Sequence[RunReference]
+    ) -> MetricIndexedFrame:
+        baseline, candidate = resolve_runs(before), resolve_runs(after)
+        _check_comparable(baseline, candidate)
+        comparison = _Comparison(baseline, candidate)
+        if not comparison.pairs:
+            raise BadInput(explain_nothing_in_common(comparison.runs))
+        for message in comparison.list_warnings():
+            warnings.warn(message, stacklevel=_find_caller_stacklevel())
+        rows = [comparison.build_row(pair, metric) for metric in comparison.list_metrics() for pair in comparison.pairs]
+        return MetricIndexedFrame(rows).set_index("metric")
+
+
+compare = CompareFunction()
 
 
 class _Comparison:

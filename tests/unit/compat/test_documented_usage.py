@@ -98,7 +98,10 @@ def test_unlisted_members_stay_out_of_help_and_the_api_reference(name):
     assert members <= {*re.findall(r"\w+", options)}
 
 
-@pytest.mark.parametrize("name", ["audit", "compare"])
-def test_help_shows_the_signature_of_a_public_function(name):
-    first_argument = next(iter(inspect.signature(getattr(labkit, name)).parameters))
-    assert re.search(rf"{name}\(\s*{first_argument}:", pydoc.plain(pydoc.render_doc(getattr(labkit, name))))
+@pytest.mark.parametrize(("name", "arguments"), [("audit", ["run", "on"]), ("compare", ["before", "after"])])
+def test_help_shows_the_arguments_and_docstring_of_a_public_function(name, arguments):
+    function = getattr(labkit, name)
+    text = pydoc.plain(pydoc.render_doc(function))
+    assert [*inspect.signature(function).parameters][:2] == arguments
+    assert all(re.search(rf"\b{argument}: ", text) for argument in arguments)
+    assert inspect.getdoc(function).splitlines()[0] in text
