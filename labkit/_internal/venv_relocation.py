@@ -3,6 +3,9 @@
 The scripts' shebangs, the activation scripts and the editable installation hold absolute paths. Rewriting them needs no
 network, and keeps the packages that the user added. The Makefile runs this file by its path, in the clone's folder.
 It imports only the standard library, because `import labkit` could load the original's code.
+
+`uv venv --relocatable` cannot replace this file: the commands that pip installs would still run the original's Python,
+and uv's `activate` fails in dash, which is /bin/sh on Debian and Ubuntu.
 """
 
 from __future__ import annotations
