@@ -6,13 +6,15 @@ by value with each task, as joblib does.
 
 The processes start with `python -P`, because a user's `signal.py` in the current folder would replace the standard
 module. A worker then takes over its parent's `sys.path`, so it finds the user's modules as the parent does.
+
+loky cannot replace this pool: it patches `multiprocessing`, starts workers without `-P`, and leaves them running after
+their parent is killed.
 """
 
 from __future__ import annotations
 
 import functools
 import io
-import multiprocessing
 import os
 import pickle
 import sys
@@ -31,17 +33,19 @@ from multiprocessing import popen_spawn_posix, resource_tracker  # noqa: E402  (
 
 import cloudpickle  # noqa: E402
 
-_list_interpreter_flags: Callable[[], list[str]] = vars(util)["_args_from_interpreter_flags"]
 
-
+@functools.cache
 def start_resource_tracker() -> None:
-    """Start multiprocessing's resource tracker with `-P`, unless it runs. Call this before creating a shared lock."""
-    # The tracker's command line has no option. Another process that multiprocessing starts meanwhile is not harmed.
-    vars(util)["_args_from_interpreter_flags"] = lambda: [*_list_interpreter_flags(), "-P"]
+    """Start multiprocessing's resource tracker as if with `-P`. Call this before creating a shared lock."""
+    # The tracker's command line takes no options. `putenv` leaves `os.environ` unchanged, which other threads may copy.
+    os.putenv("PYTHONSAFEPATH", "1")
     try:
         resource_tracker.ensure_running()
     finally:
-        vars(util)["_args_from_interpreter_flags"] = _list_interpreter_flags
+        if "PYTHONSAFEPATH" in os.environ:
+            os.putenv("PYTHONSAFEPATH", os.environ["PYTHONSAFEPATH"])
+        else:
+            os.unsetenv("PYTHONSAFEPATH")
 
 
 class _SpawnWithoutMain(popen_spawn_posix.Popen):
@@ -52,10 +56,7 @@ class _SpawnWithoutMain(popen_spawn_posix.Popen):
     def _launch(self, process: BaseProcess) -> None:
         tracker = resource_tracker.getfd()
         assert tracker is not None
-        # `get_preparation_data` sets the default start method, after which the user's `set_start_method` would raise.
-        start_method = multiprocessing.get_start_method(allow_none=True)
         preparation = spawn.get_preparation_data(process.name)
-        multiprocessing.set_start_method(start_method, force=True)
         payload = io.BytesIO()
         context.set_spawning_popen(self)
         try:
