@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-import mistune
+from markdown_it import MarkdownIt
 from markupsafe import Markup
 
 from labkit._internal import paths
@@ -28,7 +28,7 @@ _OMITTED_TAGS = {*INTERACTIVE_TAGS, "course", "lesson", "shown", "replay", "inje
 _PHONE_PX, _PAGE_PX = 370, 960
 _ANSI_COLOURS = re.compile(r"\x1b\[[\d;]*m")
 _EMPTY_TABLE = re.compile(rf'<table[^>]* class="[^"]*\b{OMITTED_CSS_CLASS}\b')
-_markdown = mistune.create_markdown(escape=False, plugins=["table"])
+_markdown = MarkdownIt().enable("table").render
 # A Markdown link to another local file: [text](file#heading), but not a URL or an anchor in the same page.
 _FILE_LINK = re.compile(r"\[([^\]]+)\]\((?!https?://|#)([^)#\s]*)(?:#([^)\s]+))?\)")
 _LOCAL_LINK = re.compile(r"\[([^\]]+)\]\((?!https?://)[^)\s]*\)")
