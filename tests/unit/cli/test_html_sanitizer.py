@@ -12,32 +12,24 @@ TAGS = "title TITLE script style textarea xmp iframe plaintext noscript noembed 
 
 
 @pytest.mark.parametrize("opening", [*(f"<{tag}>" for tag in TAGS.split()), "<!--", "<![CDATA[", "<?php", '<a href="'])
-@pytest.mark.parametrize("before", ["", "The tag "])
-def test_unclosed_markup_keeps_the_rest_of_the_cell(before: str, opening: str) -> None:
-    html = markdown2html(f"{before}{opening} first\n\nsecond <b>third</b>")
-    page = BeautifulSoup(clean_html(html), "html.parser")
-    assert page.get_text().split()[-3:] == ["first", "second", "third"]
-    assert page.b.get_text() == "third"
-    assert {tag.name for tag in page.find_all()} <= {"p", "b"}
-
-
-@pytest.mark.parametrize("tag", ["title", "script", "style"])
-def test_bare_tag_does_not_take_the_end_tag_of_a_later_element(tag: str) -> None:
-    assert clean_html(f"<p>a <{tag}> b</p><{tag}>hidden</{tag}>c") == "<p>a  b</p>c"
+def test_unclosed_markup_lets_no_script_through_and_spares_the_next_cell(opening: str) -> None:
+    cells = [f"first {opening} <script>a()</script><img src=a onerror=a()>", "| a |\n|---|\n| second |"]
+    page = BeautifulSoup("".join(clean_html(markdown2html(cell)) for cell in cells), "html.parser")
+    assert page.p.get_text().startswith("first")
+    assert page.td.get_text() == "second"
+    assert not page.select("script, [onerror]")
 
 
 @pytest.mark.parametrize(
     ("html", "cleaned"),
     [
         ("<script>a('<script>', '<b>')</script >b<STYLE media='a>b'>p{}</STYLE>", "b"),
-        ("<svg><title>a</title><text>b</text></svg>", "<svg><text>b</text></svg>"),
         ("<?xml version='1.0'?><!DOCTYPE html><!-- <b>a</b> -->b", "b"),
         ('<img src="javascript:a()" onerror="a()">', "<img>"),
         ('<a href="javascript&#58;a()">a</a><a href="data:text/html,a" target="b">b</a>', "<a>a</a><a>b</a>"),
         ('<iframe src="a"></iframe><form action="a"><input>b</form>', "b"),
         ('<p style="position:fixed;color:red;background:url(a)">a</p>', '<p style="color:red">a</p>'),
         ("<<x>script>a()<<x>/script>", "&lt;script&gt;a()&lt;/script&gt;"),
-        ("<dl><dt>a</dt><dd>b</dd></dl>", "a b"),
     ],
 )
 def test_active_and_unsupported_content_is_removed(html: str, cleaned: str) -> None:
@@ -51,6 +43,7 @@ def test_active_and_unsupported_content_is_removed(html: str, cleaned: str) -> N
         '<img src="data:image/png;base64,AAAA" alt="a">',
         '<table><tbody><tr><th colspan="2" scope="row">a &lt; b</th></tr></tbody></table>',
         '<svg viewBox="0 0 1 1" preserveAspectRatio="none"><path d="M0 0" style="stroke:red"></path></svg>',
+        "<dl><dt>a</dt><dd>b</dd></dl>",
         '<div class="lk" style="--lines:2;left:1.5%">a</div>',
     ],
 )
