@@ -7,7 +7,6 @@ import contextlib
 import re
 import signal
 import socket
-import ssl
 import subprocess
 import sys
 import time
@@ -15,6 +14,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import httpx
 import psutil
 import pytest
 from fixtures.balancer_backends import list_active_backends
@@ -146,13 +146,14 @@ def test_another_os_user_cannot_raise_an_etcd_alarm(managed: PatroniCluster, nei
 def test_etcd_and_the_rest_api_reject_unauthenticated_changes(managed: PatroniCluster) -> None:
     known = manager_record.read(SPEC.name)
     assert known is not None
-    anybody = ssl.create_default_context()
-    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
-    for tls in (None, anybody):
-        with pytest.raises(http.NoHttpResponse):
-            http.request_json(known.ports["etcd1.client"], "/v3/maintenance/alarm", {"action": "GET"}, tls=tls)
-        with pytest.raises(http.NoHttpResponse):
-            http.request_json(known.ports["etcd1.peer"], "/members", tls=tls)
+    for scheme in ("http", "https"):
+        with httpx.Client(verify=False, trust_env=False) as anybody:
+            with pytest.raises(httpx.TransportError):
+                anybody.post(
+                    f"{scheme}://127.0.0.1:{known.ports['etcd1.client']}/v3/maintenance/alarm", json={"action": "GET"}
+                )
+            with pytest.raises(httpx.TransportError):
+                anybody.get(f"{scheme}://127.0.0.1:{known.ports['etcd1.peer']}/members")
     with pytest.raises(http.HttpStatusError, match="401"):
         http.request_json(known.ports["pg1.rest"], "/config", {"ttl": 60}, method="PATCH")
     assert get_embedded_server(managed.nodes[0]).state.folder.stat().st_mode & 0o077 == 0

@@ -37,7 +37,7 @@ from labkit.ha.managers.managed_cluster import (
     read_log_lines,
 )
 from labkit.ha.managers.patroni import configuration
-from labkit.ha.managers.patroni.http import HttpStatusError, NoHttpResponse, build_basic_auth_header, request_json
+from labkit.ha.managers.patroni.http import HttpStatusError, NoHttpResponse, request_json
 
 _CONFIGURE_TIMEOUT_S = 30.0
 _START_TIMEOUT_S = 60.0
@@ -107,7 +107,7 @@ class PatroniCluster(ManagedCluster):
             node.name: BackgroundAgent("patroni", get_embedded_server(node).state.folder) for node in cluster.nodes
         }
         super().__init__(cluster, agents, list(stores), links)
-        self.rest, self._auth_header = dict(rest), build_basic_auth_header(configuration.REST_USER, password)
+        self.rest, self._auth = dict(rest), (configuration.REST_USER, password)
         for node in self.nodes:
             node.control = PatroniServer(get_embedded_server(node), agents[node.name])
 
@@ -301,9 +301,7 @@ class PatroniCluster(ManagedCluster):
                 f"another user listens on port {self.rest[target]}, this node's Patroni port", node=target
             )
         try:
-            request_json(
-                self.rest[target], path, content, method=method, headers=self._auth_header, timeout_s=timeout_s
-            )
+            request_json(self.rest[target], path, content, method=method, auth=self._auth, timeout_s=timeout_s)
         except HttpStatusError as error:
             log_tail = self.agents[target].log_tail(12)  # the HTTP response may omit the reason
             raise ClusterError(f"Patroni refuses: {error.body}", node=target, log_tail=log_tail) from error

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-import ssl
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -149,19 +148,12 @@ class Etcd:
         command = ["openssl", "req", "-x509", "-config", "request.conf", "-days", "7300", "-out", _CERTIFICATE]
         creation.run_programs([(folder.name, [*command, *key, "-nodes", "-keyout", _KEY], folder)], user)
 
-    def _create_ssl_context(self) -> ssl.SSLContext | None:
-        if self.tls_files is None:
-            return None
-        context = ssl.create_default_context(cafile=self.tls_files[0])
-        context.load_cert_chain(*self.tls_files)
-        return context
-
     def _wait_until_member_healthy(self, agent: BackgroundAgent, port: int) -> None:
         def is_member_healthy() -> bool:
             if not agent.running():
                 raise ClusterError("etcd has exited", node=agent.name, log_tail=agent.log_tail())
             try:
-                return str(request_json(port, "/health", tls=self._create_ssl_context()).get("health")) == "true"
+                return str(request_json(port, "/health", tls_files=self.tls_files).get("health")) == "true"
             except HttpStatusError, NoHttpResponse:
                 return False
 
@@ -191,7 +183,7 @@ class Etcd:
         failures = []
         for agent, port in zip(self.member_processes, self.ports, strict=True):
             try:
-                return request_json(port, path, content, headers=headers, timeout_s=5.0, tls=self._create_ssl_context())
+                return request_json(port, path, content, headers=headers, timeout_s=5.0, tls_files=self.tls_files)
             except (HttpStatusError, NoHttpResponse) as error:
                 failures.append(f"{agent.name}: {error}")
         raise ClusterError(f"etcd request {path} failed ({'; '.join(failures)})")

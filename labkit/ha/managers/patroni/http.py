@@ -1,18 +1,10 @@
-"""A minimal JSON-over-HTTP client for the local APIs of Patroni and etcd."""
+"""JSON requests to the local APIs of Patroni and etcd."""
 
 from __future__ import annotations
 
-import http.client
-import json
-import ssl
-import urllib.error
-import urllib.request
-from base64 import b64encode
 from collections.abc import Mapping
+from http import HTTPStatus
 from typing import Any
-
-_NO_PROXY = urllib.request.ProxyHandler({})  # ignore $http_proxy: a proxy cannot reach this machine's loopback
-_OPENER = urllib.request.build_opener(_NO_PROXY)
 
 
 class HttpStatusError(Exception):
@@ -34,46 +26,44 @@ def request_json(
     *,
     method: str = "",
     headers: Mapping[str, str] | None = None,
+    auth: tuple[str, str] | None = None,
     timeout_s: float = 2.0,
-    tls: ssl.SSLContext | None = None,
+    tls_files: tuple[str, str] | None = None,
 ) -> Any:
     """Send a request to 127.0.0.1, and return the response as parsed JSON or else as text.
 
-    Raises HttpStatusError, NoHttpResponse.
+    `tls_files` are a certificate, which both sides present, and its key. Raises HttpStatusError, NoHttpResponse.
     """
-    request = urllib.request.Request(
-        f"{'https' if tls else 'http'}://127.0.0.1:{port}{path}",
-        data=None if content is None else json.dumps(content).encode(),
-        headers={"Content-Type": "application/json", **(headers or {})},
-        method=method or ("GET" if content is None else "POST"),
-    )
-    opener = urllib.request.build_opener(_NO_PROXY, urllib.request.HTTPSHandler(context=tls)) if tls else _OPENER
+    import requests  # This import is slow, and clusters without Patroni do not need it.
+
+    with requests.Session() as session:
+        session.trust_env = False  # Ignore proxies, which cannot reach this machine's loopback, and ~/.netrc.
+        if tls_files:
+            session.verify, session.cert = tls_files[0], tls_files
+        try:
+            response = session.request(
+                method or ("GET" if content is None else "POST"),
+                f"{'https' if tls_files else 'http'}://127.0.0.1:{port}{path}",
+                json=content,
+                headers=headers,
+                auth=auth,
+                timeout=timeout_s,
+                allow_redirects=False,  # A redirect could send a password to another program.
+            )
+        except OSError as error:
+            raise NoHttpResponse(str(_find_first_cause(error))) from error
+    text = response.content.decode(errors="replace").strip()
+    if response.status_code >= HTTPStatus.MULTIPLE_CHOICES:
+        is_error_page = text.lower().startswith(("<!doctype", "<html"))  # It says no more than the reason phrase.
+        raise HttpStatusError(response.status_code, response.reason if is_error_page else text)
     try:
-        status, reason, text = _fetch_response(opener, request, timeout_s)
-    except (OSError, http.client.HTTPException) as error:
-        raise NoHttpResponse(str(error)) from error
-    if status is not None:
-        # If the body is an HTML error page, report the reason phrase instead: the page says no more than that.
-        raise HttpStatusError(status, reason if text.lower().startswith(("<!doctype", "<html")) else text)
-    try:
-        return json.loads(text)
+        return response.json()
     except ValueError:
-        return text.strip()
+        return text
 
 
-def _fetch_response(
-    opener: urllib.request.OpenerDirector, request: urllib.request.Request, timeout_s: float
-) -> tuple[int | None, str, str]:
-    """Return the error status (None on success), its reason phrase, and the body.
-
-    The body is read here, inside the caller's error handling, because the server may exit or hang while sending it.
-    """
-    try:
-        with opener.open(request, timeout=timeout_s) as response:
-            return None, "", response.read().decode("utf-8", "replace")
-    except urllib.error.HTTPError as error:
-        return error.code, error.reason, error.read().decode("utf-8", "replace").strip()
-
-
-def build_basic_auth_header(user: str, password: str) -> dict[str, str]:
-    return {"Authorization": f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}
+def _find_first_cause(error: BaseException) -> BaseException:
+    """Return the socket's error, such as "Connection refused", which requests wraps in three lines about retries."""
+    while type(error).__module__.startswith(("requests", "urllib3")) and error.__context__:
+        error = error.__context__
+    return error
