@@ -5,7 +5,6 @@ configs/postgresql/node.sh renders the files for a container by the same rules a
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,6 +13,7 @@ from labkit._internal import paths
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import list_standby_names
+from labkit._internal.text_decoding import read_byte_order_mark
 from labkit.clusters.system import conf_files
 from labkit.errors import ClusterError
 
@@ -170,9 +170,8 @@ def _read_lines(file: Path) -> list[str]:
         content = file.read_bytes()
     except OSError as error:
         raise ClusterError(f"{file} cannot be read: {error.strerror}") from error
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     # Tolerate invalid bytes, as PostgreSQL does: they are usually comments in a legacy encoding.
-    text = content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")
+    text = content.decode(read_byte_order_mark(content) or "utf-8-sig", "replace")
     if "\0" in text:
         raise ClusterError(f"{file} contains NUL bytes", remedy=make_text_remedy("save it as plain text in UTF-8"))
     return re.sub(r"\r\n?", "\n", text).removesuffix("\n").split("\n")

@@ -70,7 +70,7 @@ class LogReader:
         """Add the statement calls in a log file to `statements`, and return their number. Raises BadInput."""
         before = self.entry_counts[STATEMENTS]
         try:
-            with text_decoding.open_text(file, "utf-8" if self.encoding else "") as text:
+            with text_decoding.open_text(file, "utf-8" if self.encoding else "", "surrogateescape") as text:
                 entries = parse_entries(_read_lines(file, text.stream), self.entry_counts)
                 for call in assemble_logged_calls(entries, self.entry_counts):
                     self._count_call(call)

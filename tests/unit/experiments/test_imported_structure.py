@@ -6,6 +6,8 @@ import bz2
 import gzip
 import json
 import lzma
+import os
+from compression import zstd
 from pathlib import Path
 
 import numpy as np
@@ -228,7 +230,7 @@ def test_a_long_line_is_read_in_xml_and_refused_in_csv():
         import_logs("jmeter", ["log*"])
 
 
-@pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress])
+@pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress, zstd.compress])
 def test_k6_json_output_is_read_plain_or_compressed(compress):
     Path("points.json").write_bytes(compress((k6_json() + '{"metric":"http_req_dur').encode()))
     done = invoke("import", "k6", "points.json", "--by", "name", "--json", "--no-report")
@@ -241,7 +243,8 @@ def test_k6_json_output_is_read_plain_or_compressed(compress):
     ("label", "encoding"),
     [
         ("Вход", "cp1251"),
-        ("ПОИСК", "cp1251"),
+        ("Přihlášení", "cp1250"),
+        ("用户登录", "gb18030"),
         ("Главная страница", "cp866"),
         ("Größe", "cp1252"),
         ("ログイン 検索", "cp932"),
@@ -271,9 +274,38 @@ def test_decoded_text_does_not_depend_on_the_chunk_size(monkeypatch, encoding):
     text = "plain\r\n" * 9 + "Поиск,Анкета\r\n" * 9 + "Поиск"
     Path("log").write_bytes(text.encode(encoding))
     for size in range(16, 40):
-        monkeypatch.setattr(text_decoding, "_CHUNK_BYTES", size)
+        monkeypatch.setattr(text_decoding, "_CHUNK_CHARS", size)
         with text_decoding.open_text(Path("log")) as opened:
             assert opened.stream.read() == text.replace("\r", "")
+
+
+def test_compressed_pipe_may_begin_with_ascii_and_mix_utf8_with_a_legacy_encoding():
+    start = "plain\n" * 500_000 + "Вход\n"
+    out, into = os.pipe()
+    os.write(into, lzma.compress(start.encode() + "Поиск анкет\n".encode("cp1251")))
+    os.close(into)
+    with text_decoding.open_text(Path(f"/dev/fd/{out}")) as opened:
+        assert opened.stream.read().removeprefix(start) == "Поиск анкет\n"
+    os.close(out)
+    assert opened.guessed_encoding == "cp1251"
+
+
+def test_byte_that_does_not_fit_the_guessed_encoding_is_shown_as_an_escape():
+    Path("log").write_bytes("Поиск анкет\n".encode("cp1251") + b"plain\n" * 500_000 + b"a\x98b")
+    with text_decoding.open_text(Path("log")) as opened:
+        assert opened.stream.read()[-6:] == r"a\x98b"
+
+
+def test_compression_is_recognized_by_content_and_not_by_extension():
+    Path("log.gz").write_text(f"{HEADER}\n{A}\n", encoding="utf-8")
+    assert len(read_log("jmeter", Path("log.gz")).tests[0].rows) == 1
+
+
+@pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress, zstd.compress])
+def test_damaged_compressed_log_is_refused(compress):
+    Path("log").write_bytes(compress(HEADER.encode())[:10] + b"\xff" * 99)
+    with pytest.raises(labkit.BadInput, match="log cannot be read"):
+        read_log("jmeter", Path("log"))
 
 
 @pytest.mark.parametrize(

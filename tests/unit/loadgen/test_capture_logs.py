@@ -88,10 +88,10 @@ def test_all_invalid_options_and_an_existing_output_folder_are_reported_together
         (bytes(range(256)) * 9, "log_min_duration_statement"),
         (f"{PREFIX}LOG:  Dauer: 0.1 ms  Anweisung: SELECT 1\n".encode(), "lc_messages"),
         (gzip.compress(LOG.encode())[:-20], "cannot be read"),
-        (b"\x28\xb5\x2f\xfd\0\0", "zstd"),
+        (b"PK\x03\x04\0\0", "zip archive"),
         (f"{PREFIX}LOG:  execute a: SELECT a FROM t WHERE b = $1\n".encode(), "log_parameter_max_length"),
     ],
-    ids=["empty", "binary", "German", "cut", "zstd", "no values"],
+    ids=["empty", "binary", "German", "cut", "zip", "no values"],
 )
 def test_unusable_log_is_refused_with_the_cause(content: bytes, cause: str) -> None:
     Path("log").write_bytes(content)
