@@ -78,8 +78,6 @@ from .experiments.threshold_checks import expect as expect
 from .ha.failover import FailoverSteps as FailoverSteps
 from .ha.failover import Policy as Policy
 from .ha.failover import Refused as Refused
-from .ha.temporary.cluster import TemporaryCluster as TemporaryCluster
-from .ha.temporary.factory import cluster as cluster
 from .kit.backend.backend import Backend as Backend
 from .kit.backend.backend import find_backend as find_backend
 from .kit.backend.serving_nodes import check_reads as check_reads
@@ -95,6 +93,8 @@ from .kit.measuring.user_scripts import dry_run as dry_run
 from .kit.row_audit import RowAudit as RowAudit
 from .kit.row_audit import audit as audit
 from .kit.seeding import seed as seed
+from .kit.temporary.cluster import TemporaryCluster as TemporaryCluster
+from .kit.temporary.factory import cluster as cluster
 from .kit.up_down import down as down
 from .kit.up_down import up as up
 from .loadgen.dataset import DatasetSpec as DatasetSpec

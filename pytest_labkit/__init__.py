@@ -151,4 +151,4 @@ def pytest_warning_recorded(warning_message: warnings.WarningMessage) -> None:
 
 
 def _get_cluster_passwords() -> Collection[str]:
-    return getattr(sys.modules.get("labkit.ha.temporary.factory"), "passwords", ())
+    return getattr(sys.modules.get("labkit.kit.temporary.factory"), "passwords", ())

@@ -3,7 +3,7 @@
 import contextlib
 import time
 
-from cluster.ha.test_temporary import DAMAGES, query
+from cluster.kit.test_temporary import DAMAGES, query
 from fixtures.clusters import data_in, folder_for_servers, in_memory
 
 import labkit

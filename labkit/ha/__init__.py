@@ -1,1 +1,1 @@
-"""High availability: the built-in failover, HA managers such as Patroni, and temporary clusters for tests."""
+"""High availability: the built-in failover, and HA managers such as Patroni."""

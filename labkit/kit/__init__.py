@@ -1,4 +1,4 @@
-"""The kit: `labkit.up`, `down`, `seed`, `load_test`, `background_load` and `audit`, and the code that measures a load.
+"""The kit: `labkit.up`, `down`, `cluster`, `seed`, `load_test`, `background_load` and `audit`.
 
-The experiments are built from the same parts. Start reading at `load_tests.py`.
+It also holds the code that measures a load, from which the experiments are built. Start reading at `load_tests.py`.
 """

@@ -12,7 +12,7 @@ from labkit._internal import paths
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.course import outline
-from labkit.ha.temporary.factory import DEFAULT_SETTINGS
+from labkit.kit.temporary.factory import DEFAULT_SETTINGS
 
 CELLS = {
     path.name[:2]: cell.source

@@ -11,7 +11,7 @@ from labkit._internal.number_formatting import format_duration
 from labkit.analysis.charts import Bar, BarChart, Chart, Segment
 from labkit.course.demos.base import Demo, DemoButton
 from labkit.course.demos.read_load import open_demo_read_loads
-from labkit.ha.temporary.factory import cluster
+from labkit.kit.temporary.factory import cluster
 from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.routing import ServingNodes
 

@@ -10,7 +10,7 @@ from labkit._internal.number_formatting import format_duration
 from labkit.analysis.charts import Bar, BarChart, SideBySideCharts
 from labkit.course.demos.base import Demo, DemoButton, DemoView
 from labkit.course.demos.read_load import open_demo_read_loads
-from labkit.ha.temporary.factory import cluster
+from labkit.kit.temporary.factory import cluster
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.generator.live_stats import PerSecondStats
 from labkit.loadgen.routing import ServingNodes

@@ -17,7 +17,7 @@ from labkit.experiments.promotion_crash.runner import (
     damage_standby_signal,
     start_as_replica,
 )
-from labkit.ha.temporary.factory import cluster
+from labkit.kit.temporary.factory import cluster
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from labkit._internal import names
 from labkit.analysis.charts import Annotation, Axis, Plot, Series, SideBySideCharts
 from labkit.course.demos.base import Demo, DemoButton, DemoView
 from labkit.course.demos.read_load import open_demo_read_loads
-from labkit.ha.temporary.factory import cluster
+from labkit.kit.temporary.factory import cluster
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.block_runner import TargetProvider
 from labkit.loadgen.routing import ServingNodes

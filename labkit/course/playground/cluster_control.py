@@ -20,8 +20,8 @@ from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays.control import Relays
 from labkit.clusters.system import processes
 from labkit.errors import ClusterError
-from labkit.ha.temporary import factory
-from labkit.ha.temporary.cluster import TemporaryCluster
+from labkit.kit.temporary import factory
+from labkit.kit.temporary.cluster import TemporaryCluster
 
 SERVER_SETTINGS = {
     "fsync": "off",

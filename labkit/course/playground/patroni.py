@@ -21,7 +21,7 @@ from labkit.ha.managers.manager_metadata import FASTEST_PRESET
 from labkit.ha.managers.patroni import configuration
 from labkit.ha.managers.patroni.deployment import PatroniDeployment
 from labkit.ha.managers.patroni.manager import PatroniManager
-from labkit.ha.temporary import factory
+from labkit.kit.temporary import factory
 
 _LEASE_POLL_INTERVAL_S = 0.4
 _APPLY_TIMEOUT_S = 10.0

@@ -20,8 +20,8 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.system import local_ports
 from labkit.errors import ClusterError
-from labkit.ha.temporary.cluster import HBA_ANY_ROLE, TemporaryCluster, give_database_to_app
-from labkit.ha.temporary.data_directory_snapshots import BackgroundDeletionFolder
+from labkit.kit.temporary.cluster import HBA_ANY_ROLE, TemporaryCluster, give_database_to_app
+from labkit.kit.temporary.data_directory_snapshots import BackgroundDeletionFolder
 
 DEFAULT_SETTINGS = {"shared_buffers": "32MB", "wal_retrieve_retry_interval": "50ms"}
 """PostgreSQL settings for temporary clusters. They override configs/postgresql/, which is tuned for benchmarks."""

@@ -32,7 +32,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import progress_journal
 from labkit.ha.failover.entry_points import build_rejoin_remedy, check_all_reachable
-from labkit.ha.temporary.data_directory_snapshots import BackgroundDeletionFolder, FolderSnapshot, SnapshotStore
+from labkit.kit.temporary.data_directory_snapshots import BackgroundDeletionFolder, FolderSnapshot, SnapshotStore
 
 _PYTHON_CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
 """labkit command -> the equivalent Python call. Error messages suggest the call, because a test cannot use the CLI."""
