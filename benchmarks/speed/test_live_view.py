@@ -13,9 +13,10 @@ import zmq
 from jupyter_client.session import Session
 
 from labkit.kit.measuring.live_display import read_cluster_activity
+from labkit.kit.measuring.live_view import LiveView
 from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.live_history import LiveHistory
 from labkit.loadgen.generator.live_stats import LiveStatsWriter
-from labkit.loadgen.generator.live_view import LiveView
 from labkit.loadgen.generator.records import FAIL, OK, RequestRecorder
 from labkit.metrics.host_probes import HostProbe
 from labkit.metrics.sampler import Sampler
@@ -40,8 +41,10 @@ class SimulatedLoad:
             Sampler([], MagicMock(epoch_ns=0), cpu_only=True),
         )
         activity = functools.partial(read_cluster_activity, self._sampler, NODES, CONTAINERS, [(age_s, "kill pg1")])
-        self._view = LiveView(path.parent, lambda *_, **__: self, activity)
-        self._view.begin_block(BlockSchedulePosition(workload="api", arm="api", round=0), ClosedLoop(1000), [path])
+        view = LiveView(lambda *_, **__: self, activity)
+        view.reserve_output()
+        self._history = LiveHistory(path.parent, view.redraw)
+        self._history.begin_block(BlockSchedulePosition(workload="api", arm="api", round=0), ClosedLoop(1000), [path])
         self.measure_next_second()
         self.measure_next_second()
         line = json.loads(path.read_text())
@@ -70,7 +73,7 @@ class SimulatedLoad:
             began = time.process_time()
             self._recorder._unseen = [self._records.copy()]
             self._writer.write_if_due(self.now_s * 10**9)
-            self._view.update()
+            self._history.update()
             return time.process_time() - began
 
 

@@ -44,6 +44,7 @@ from labkit.kit.keyed_writes import prepare_key_logging
 from labkit.kit.login_renewal import renew_logins
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.interleaved_time_slices import measure_arms
+from labkit.kit.measuring.live_view import is_in_jupyter
 from labkit.kit.measuring.measured_rounds import plan_rounds
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources
 from labkit.kit.measuring.prepared_load import LoadPlan, PreparedLoad, plan_load, reserve_users_table, start_measurement
@@ -57,7 +58,6 @@ from labkit.kit.waiting_commits import explain_failed_writes, wait_for_waiting_c
 from labkit.loadgen.dataset import DatasetSpec
 from labkit.loadgen.generator import generator_pool, write_load
 from labkit.loadgen.generator.background_job import BackgroundJob
-from labkit.loadgen.generator.live_view import is_in_jupyter
 from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.metrics.query_probe import QueryProbe
 from labkit.results import layout, run_labels

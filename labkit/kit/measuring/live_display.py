@@ -15,7 +15,9 @@ from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import Progress, has_progress_bar
 from labkit.clusters import operation_events
 from labkit.clusters.cluster import Cluster
-from labkit.loadgen.generator.live_view import ClusterActivity, LiveView, create_live_view
+from labkit.kit.measuring.live_chart import ClusterActivity, describe_status
+from labkit.kit.measuring.live_view import create_live_view
+from labkit.loadgen.generator.live_history import LiveHistory
 from labkit.metrics.sampler import Sampler
 from labkit.results.store import Run
 
@@ -30,14 +32,17 @@ def validate_live(live: object) -> list[str]:
 
 
 @contextlib.contextmanager
-def open_live_view(run: Run, cluster: Cluster, sampler: Sampler, bar: Progress | None) -> Iterator[LiveView | None]:
-    """Yield a view that draws a chart in JupyterLab, or else puts its figures on `bar`; None if nobody is watching."""
+def open_live_view(run: Run, cluster: Cluster, sampler: Sampler, bar: Progress | None) -> Iterator[LiveHistory | None]:
+    """Yield a history whose updates appear in JupyterLab as a chart, or else on `bar`; None if nobody is watching."""
     operations = deque[tuple[float, str]](maxlen=_MAX_OPERATIONS)
     nodes = [node.name for node in cluster.nodes]
     read_activity = functools.partial(read_cluster_activity, sampler, nodes, run.record.containers, operations)
-    view = create_live_view(run.path, read_activity)
+    view = create_live_view(read_activity)
     if view is None:
-        yield LiveView(run.path, None, show_status=bar.show_status) if bar and has_progress_bar() else None
+        if bar and has_progress_bar():
+            yield LiveHistory(run.path, lambda history: bar.show_status(describe_status(history)))
+        else:
+            yield None
         return
 
     def add_operation(operation: OperationFields, at_ns: int) -> None:
@@ -45,7 +50,7 @@ def open_live_view(run: Run, cluster: Cluster, sampler: Sampler, bar: Progress |
 
     with contextlib.closing(view), operation_events.listen_for_operations(cluster.nodes, add_operation):
         view.reserve_output()
-        yield view
+        yield LiveHistory(run.path, view.redraw)
 
 
 @contextlib.contextmanager
@@ -53,13 +58,15 @@ def chart_without_load(run: Run, cluster: Cluster, sampler: Sampler) -> Iterator
     """Show the live chart of a recording. A thread redraws the chart, because no load does."""
     stopped = threading.Event()
 
-    def redraw_until_stopped(view: LiveView) -> None:
+    def redraw_until_stopped(history: LiveHistory) -> None:
         while not stopped.wait(_POLL_INTERVAL_S):
-            view.update()
+            history.update()
 
-    with open_live_view(run, cluster, sampler, None) as view, contextlib.ExitStack() as stack:
-        if view is not None:
-            thread = threading.Thread(target=redraw_until_stopped, args=(view,), name="labkit-live-chart", daemon=True)
+    with open_live_view(run, cluster, sampler, None) as history, contextlib.ExitStack() as stack:
+        if history is not None:
+            thread = threading.Thread(
+                target=redraw_until_stopped, args=[history], name="labkit-live-chart", daemon=True
+            )
             thread.start()
             stack.callback(thread.join)
             stack.callback(stopped.set)

@@ -209,7 +209,7 @@ def start_measurement(
         if not pids:  # the generators were still starting
             generators.wait_ready()
             pids += generators.pids
-        with open_live_view(run, cluster, sampler, bar) if live else contextlib.nullcontext() as view:
+        with open_live_view(run, cluster, sampler, bar) if live else contextlib.nullcontext() as history:
             yield PreparedLoad(
                 run,
                 generators,
@@ -218,7 +218,7 @@ def start_measurement(
                 prolongs_warmup=prolongs_warmup,
                 timeout_s=p.timeout_s,
                 seed=p.seed,
-                live=view,
+                live=history,
                 serving=plan.serving,
                 workloads=plan.workloads,
                 arm_workloads=plan.arm_workloads,

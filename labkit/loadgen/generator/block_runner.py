@@ -18,7 +18,7 @@ from labkit._internal.progress import Progress
 from labkit.loadgen.generator.arrivals import Arrivals, OpenLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool, LoadInterrupted
 from labkit.loadgen.generator.interleaving import Turn, run_turn
-from labkit.loadgen.generator.live_view import LiveView
+from labkit.loadgen.generator.live_history import LiveHistory
 from labkit.loadgen.generator.records import list_mixed_names
 from labkit.loadgen.generator.spec import LoadSpec, merge_shard_results
 from labkit.loadgen.generator.targets import Target, uses_http
@@ -124,7 +124,7 @@ class BlockRunner:
     warmup_s: float
     timeout_s: float
     seed: int
-    live: LiveView | None
+    live: LiveHistory | None
     widened_by: float = field(default=1.0, kw_only=True)
     """The factor by which the run's confidence intervals are widened.
 
@@ -182,7 +182,7 @@ class BlockRunner:
             extra_table = "timings"
         seed = self.seed + cell.round  # all arms of a round get the same arrival times, and the same SQL values
         writes_stats = self.generators.is_local and not self.generators.uses_external_generator
-        live = self.live if self.live and writes_stats and self.live.is_charted_per_second(planned.duration_s) else None
+        live = self.live if self.live and writes_stats and self.live.is_tracked_per_second(planned.duration_s) else None
         spec = replace(
             build_block_spec(
                 run, block_number, load, serving.targets, planned.arrivals, planned.duration_s, self.timeout_s, seed

@@ -11,8 +11,10 @@ from xml.etree import ElementTree
 
 import pytest
 
-from labkit.loadgen.generator import live_view as live
+from labkit.kit.measuring import live_chart as live
+from labkit.kit.measuring.live_view import LiveView
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop, Stage
+from labkit.loadgen.generator.live_history import LiveHistory
 from labkit.loadgen.generator.live_stats import _LOG_BUCKET_WIDTH, PerSecondStats
 from labkit.results.schema import BlockSchedulePosition
 
@@ -28,9 +30,9 @@ class Load:
 
     def __init__(self, activity: live.ClusterActivity | None = None) -> None:
         self.pictures: list[Any] = []
-        self.view = live.LiveView(
-            Path(), lambda picture, **_: self.pictures.append(picture) or self, lambda _: activity
-        )
+        view = LiveView(lambda *_, **__: self, lambda _: activity)
+        view.reserve_output()
+        self.history = LiveHistory(Path(), view.redraw)
         self.at = 5_000
 
     def update(self, picture: Any) -> None:
@@ -38,10 +40,10 @@ class Load:
 
     def block(self, seconds: list[PerSecondStats], when: Arrivals = USERS, **cell: Any) -> ElementTree.Element:
         names = {"workload": "get-user", "arm": "primary-only", "round": 0} | cell
-        self.view.begin_block(BlockSchedulePosition(**names), when, [])
+        self.history.begin_block(BlockSchedulePosition(**names), when, [])
         times = range(self.at, self.at + len(seconds))
-        self.view._reader = FakeReader(dict(zip(times, seconds, strict=True)))  # type: ignore[assignment]
-        self.view.end_block([])
+        self.history._reader = FakeReader(dict(zip(times, seconds, strict=True)))  # type: ignore[assignment]
+        self.history.end_block([])
         self.at += len(seconds) + 1
         return ElementTree.fromstring(self.pictures[-1]._repr_html_())
 
@@ -128,7 +130,7 @@ def test_only_the_last_two_minutes_are_kept() -> None:
     load = Load()
     for number in range(60):
         picture = load.block([second(1000, 5.0)] * 9, round=number)
-    assert len(load.view._blocks) <= 13
+    assert len(load.history.blocks) <= 13
     assert len(lines(picture)) <= 3 * 13
     assert "580" in texts(picture)
     assert "400" not in texts(picture)

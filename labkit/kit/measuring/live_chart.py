@@ -1,43 +1,30 @@
-"""A live chart of a running load in JupyterLab. Elsewhere, the progress bar shows the latest figures.
+"""The live chart of a running load, and the line of its latest figures, which a progress bar also shows.
 
 The SVG is built as text, because matplotlib would exceed the chart's budget of 3 % of a core.
 """
 
 from __future__ import annotations
 
-import importlib
 import itertools
 import math
-import os
 import re
-import time
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from html import escape
-from pathlib import Path
-from typing import Any
 
-from labkit._internal.notice_records import NOTICE_MIME
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import is_interactive_notebook
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
-from labkit.loadgen.generator.live_stats import LiveStatsReader, PerSecondStats
-from labkit.results import layout
-from labkit.results.schema import BlockSchedulePosition, LoadBlock
+from labkit.loadgen.generator.live_history import WINDOW_S, LiveBlock, LiveHistory
+from labkit.loadgen.generator.live_stats import PerSecondStats
+from labkit.results.schema import LoadBlock
 
 _WIDTH, _HEIGHT, _LEFT, _TOP, _GAP, _BOTTOM = 640, 120, 64, 58, 26, 36
 _COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 _CPU_COLOURS = (*_COLOURS, "#7B3294", "#8C510A", "#999933", "#888888")
 _GREY, _RED = "#5b6470", "#c00000"
 _MAX_OPERATION_LABELS, _MAX_LEGEND_CHARACTERS = 6, 80
-_SHARD_DELAY_S = 0.25  # by this time after a second has ended, every shard has written its line
-_WINDOW_S = 120
-_REFRESH_S = 1.0
-_MIN_BLOCK_S = 2.0
 _MIN_BAR_SLOTS = 24  # The bar chart leaves room for this many bars, so that the first few are not too wide.
-_MAX_BARS = 72
 _TIME_TICKS_S = (1, 2, 5, 10, 20, 30, 60)
 _ERROR_NAMES = {
     records.DEADLINE_EXCEEDED: "timeout",
@@ -46,14 +33,6 @@ _ERROR_NAMES = {
     records.CANNOT_CONNECT: "no connection",
     records.CONNECTION_LOST: "connection lost",
 }
-
-
-def is_in_jupyter() -> bool:
-    """Return whether this process is a notebook kernel started by a Jupyter server, so that a user is watching.
-
-    JPY_SESSION_NAME alone does not show this: papermill and scripts inherit it if a notebook starts them.
-    """
-    return "JPY_SESSION_NAME" in os.environ and is_interactive_notebook()
 
 
 @dataclass(frozen=True)
@@ -66,149 +45,54 @@ class ClusterActivity:
     operations: Sequence[tuple[float, str]]
 
 
-@dataclass
-class ChartedBlock:
-    """A block in the live chart: its schedule position, a description of its load, and its per-second statistics."""
+class LiveChart:
+    """A chart of throughput, errors, p50/p99 latency and CPU, whose series keep their colours when it is redrawn.
 
-    cell: BlockSchedulePosition
-    load: str
-    seconds: dict[int, PerSecondStats] = field(default_factory=dict)
-
-    @property
-    def title(self) -> str:
-        """The chart's heading: workload, round, arm and load."""
-        cell = self.cell
-        change = "nothing changed" if cell.intervention == "nothing" else cell.intervention
-        phase = ": ".join(filter(None, (cell.phase, change)))
-        round_ = f"round {cell.round + 1} ({phase})" if phase else f"round {cell.round + 1}"
-        return f"{cell.workload} · {round_} · {cell.arm} · {self.load}"
-
-
-class LiveView:
-    """A chart of throughput, errors, p50/p99 latency and CPU, updated in place at most once a second.
-
-    Blocks that are too short for per-second values are shown as one bar each, after they end. Without `display`, there
-    is no chart, and `show_status` gets the latest figures. `read_activity` is called with the seconds to look back.
+    Blocks that are too short for per-second values are shown as one bar each.
     """
 
-    def __init__(
-        self,
-        folder: Path,
-        display: Callable[..., Any] | None,
-        read_activity: Callable[[float], ClusterActivity | None] = lambda _: None,
-        show_status: Callable[[str], None] = lambda _: None,
-    ) -> None:
-        self._folder, self._display = folder, display
-        self._read_activity, self._show_status = read_activity, show_status
-        self._created_second, self._shards = int(time.monotonic()), 0
-        self._earlier_errors = Counter[str]()
+    def __init__(self) -> None:
         self._cpu_colours: dict[str, str] = {}
-        self._blocks: list[ChartedBlock] = []
-        self._colours: dict[str, str] = {}
-        self._reader: LiveStatsReader | None = None
-        self._first_second, self._shown_at = 0, 0.0
-        self._handle: Any = None
-        self._short_blocks: list[LoadBlock] = []
 
-    def is_charted_per_second(self, duration_s: float) -> bool:
-        """Return whether a block of this length is charted second by second, rather than as a single bar."""
-        return duration_s >= _MIN_BLOCK_S
-
-    def add_short_block(self, block: LoadBlock) -> None:
-        """Show a finished block as one bar, because it was too short for per-second values.
-
-        If a per-second chart is already shown, only count the errors.
-        """
-        self._earlier_errors.update(block.sqlstates)
-        if not self._blocks:
-            self._short_blocks = [*self._short_blocks, block][-_MAX_BARS:]
-            self._colours.setdefault(block.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
-            self.update()
-
-    def get_stats_path(self, block: int) -> Path:
-        """Return the path of a block's statistics file. Each shard adds its number to the name."""
-        return layout.live_stats_path(self._folder, block)
-
-    def begin_block(self, cell: BlockSchedulePosition, arrivals: Arrivals, files: Sequence[Path]) -> None:
-        """Start showing a new block, whose generators write their statistics to `files`."""
-        self._earlier_errors = self._count_errors()
-        self._reader, self._shards = LiveStatsReader(files, _WINDOW_S), len(files)
-        newest = max((second for block in self._blocks for second in block.seconds), default=0)
-        self._blocks = [block for block in self._blocks if any(second > newest - _WINDOW_S for second in block.seconds)]
-        self._blocks.append(ChartedBlock(cell, describe_arrivals(arrivals)))
-        self._colours.setdefault(cell.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
-
-    def update(self) -> None:
-        """Redraw the chart with the new statistics, at most once a second."""
-        if (now := time.monotonic()) - self._shown_at < _REFRESH_S:
-            return
-        self._shown_at = now
-        if self._reader is not None:
-            seconds = self._blocks[-1].seconds = self._reader.read_stats_by_second()
-            if self._shards > 1 and now % 1 < _SHARD_DELAY_S:
-                seconds.pop(int(now), None)
-            self._first_second = self._first_second or min(seconds, default=0)
-        if self._display is None:
-            self._show_status(self._describe_status())
-        else:
-            self._display_chart(self._render_chart())
-
-    def _count_errors(self) -> Counter[str]:
-        return self._earlier_errors + (self._reader.error_totals if self._reader else Counter())
-
-    def _describe_status(self) -> str:
-        """Describe the latest throughput and p99, and all errors so far."""
-        if self._blocks:
-            status = _describe_latest_second(self._blocks[-1])
-        elif self._short_blocks:
-            status = f"{_compute_block_rate(self._short_blocks[-1]):,.0f}/s"
-        else:
-            return ""
-        errors = self._count_errors()
-        status += f", {format_quantity(errors.total(), 'error')}"
-        if errors:
-            status += f" ({'mostly ' if len(errors) > 1 else ''}{_name_error(errors.most_common(1)[0][0])})"
-        return status
-
-    def _render_chart(self) -> str:
-        activity, status = self._read_activity(_WINDOW_S), self._describe_status()
+    def render(self, history: LiveHistory, activity: ClusterActivity | None) -> str:
+        """Render the chart as SVG; "" if there is nothing to show yet."""
+        colours, status = dict(zip(history.arms, itertools.cycle(_COLOURS))), describe_status(history)
         for name in activity.cpu_percent if activity else ():
             self._cpu_colours.setdefault(name, _CPU_COLOURS[len(self._cpu_colours) % len(_CPU_COLOURS)])
-        if self._blocks:
-            origin = self._first_second or self._created_second
-            return render_time_series(self._blocks, self._colours, origin, status, activity, self._cpu_colours)
-        markup = render_bar_chart(self._short_blocks, self._colours, status) if self._short_blocks else ""
+        if history.blocks:
+            origin = history.first_second or history.created_second
+            return _render_time_series(history.blocks, colours, origin, status, activity, self._cpu_colours)
+        markup = _render_bar_chart(history.short_blocks, colours, status) if history.short_blocks else ""
         if activity:
-            markup += _render_activity_chart(activity, self._cpu_colours, self._created_second)
+            markup += _render_activity_chart(activity, self._cpu_colours, history.created_second)
         return markup
 
-    def reserve_output(self) -> None:
-        """Create the chart's output in the current cell. From another thread, it could appear in a later cell."""
-        self._display_chart("")
 
-    def _display_chart(self, markup: str) -> None:
-        if (display := self._display) is None:
-            return
-        if self._handle is None:
-            self._handle = display(_HtmlOutput(markup), display_id=True)
-        else:
-            self._handle.update(_HtmlOutput(markup))
-
-    def close(self) -> None:
-        """Remove the live chart for good. After a second Ctrl-C, a load's thread may still call `update`."""
-        self._display = None
-        if self._handle is not None:
-            self._handle.update({"text/plain": ""}, raw=True)
-
-    def end_block(self, files: Sequence[Path]) -> None:
-        """Draw the finished block in full, and delete its statistics files."""
-        self._shown_at = 0.0
-        self.update()
-        for file in files:
-            file.unlink(missing_ok=True)
+def describe_status(history: LiveHistory) -> str:
+    """Describe the latest throughput and p99, and all errors so far."""
+    if history.blocks:
+        status = _describe_latest_second(history.blocks[-1])
+    elif history.short_blocks:
+        status = f"{_compute_block_rate(history.short_blocks[-1]):,.0f}/s"
+    else:
+        return ""
+    errors = history.count_errors()
+    status += f", {format_quantity(errors.total(), 'error')}"
+    if errors:
+        status += f" ({'mostly ' if len(errors) > 1 else ''}{_name_error(errors.most_common(1)[0][0])})"
+    return status
 
 
-def describe_arrivals(arrivals: Arrivals) -> str:
+def _describe_block(block: LiveBlock) -> str:
+    """Return the chart's heading: workload, round, arm and load."""
+    cell = block.cell
+    change = "nothing changed" if cell.intervention == "nothing" else cell.intervention
+    phase = ": ".join(filter(None, (cell.phase, change)))
+    round_ = f"round {cell.round + 1} ({phase})" if phase else f"round {cell.round + 1}"
+    return f"{cell.workload} · {round_} · {cell.arm} · {_describe_arrivals(block.arrivals)}"
+
+
+def _describe_arrivals(arrivals: Arrivals) -> str:
     """Describe an arrival process in words, such as "10 users, then 20"."""
     if isinstance(arrivals, ClosedLoop):
         load = format_quantity(arrivals.users, "user")
@@ -217,57 +101,13 @@ def describe_arrivals(arrivals: Arrivals) -> str:
     return ", then ".join([load, *(f"{stage.value:,g}" for stage in arrivals.stages)])
 
 
-class _HtmlOutput:
-    def __init__(self, text: str) -> None:
-        self._text = text
-
-    def _repr_html_(self) -> str:
-        return self._text
-
-
-class _WidgetDisplayHandle:
-    """A display handle that shows HTML in a widget, whose content a notebook saved during the load does not store."""
-
-    def __init__(self, output: _HtmlOutput, *, display_id: bool) -> None:
-        from IPython.display import display
-        from ipywidgets import HTML
-
-        self._widget = HTML(output._repr_html_())
-        data = self._widget._repr_mimebundle_() | {"text/plain": "", NOTICE_MIME: {}}
-        self._handle = display(data, raw=True, display_id=display_id)
-
-    def update(self, output: Any, *, raw: bool = False) -> None:
-        """Show an `_HtmlOutput` in the widget, or replace the widget with a `raw` MIME bundle."""
-        if not raw:
-            self._widget.value = output._repr_html_()
-            return
-        self._handle.update(output, raw=True)
-        for widget in (self._widget, self._widget.layout, self._widget.style):
-            widget.close()
-
-
-def create_live_view(
-    folder: Path, read_activity: Callable[[float], ClusterActivity | None] = lambda _: None
-) -> LiveView | None:
-    """Return a live view if running in Jupyter, and None otherwise."""
-    if not is_in_jupyter():
-        return None
-    from IPython.display import display
-
-    try:
-        importlib.import_module("ipywidgets")  # now, so that the import takes no CPU from the load
-    except ImportError:  # a slim installation
-        return LiveView(folder, display, read_activity)
-    return LiveView(folder, _WidgetDisplayHandle, read_activity)
-
-
-def render_time_series(
-    blocks: Sequence[ChartedBlock],
+def _render_time_series(
+    blocks: Sequence[LiveBlock],
     colours: Mapping[str, str],
-    first_second: int = 0,
-    status: str = "",
-    activity: ClusterActivity | None = None,
-    cpu_colours: Mapping[str, str] | None = None,
+    first_second: int,
+    status: str,
+    activity: ClusterActivity | None,
+    cpu_colours: Mapping[str, str],
 ) -> str:
     """Render an SVG chart of throughput, errors, latency and CPU over time, with `status` in its heading.
 
@@ -278,7 +118,7 @@ def render_time_series(
     last_second = max((second for block in blocks for second in block.seconds), default=0)
     same_workload = [block for block in blocks if block.cell.workload == current.cell.workload]
     shown = [
-        (block, {second - first_second: s for second, s in block.seconds.items() if second > last_second - _WINDOW_S})
+        (block, {second - first_second: s for second, s in block.seconds.items() if second > last_second - WINDOW_S})
         for block in same_workload
     ]
     shown = [(block, seconds) for block, seconds in shown if seconds]
@@ -299,13 +139,13 @@ def render_time_series(
         rates += build_lines(lambda s: s.errors / s.span_s, "1 4", _RED)
         rate_title += f': successful, <tspan fill="{_RED}" font-weight="bold">errors dotted</tspan>'
     latencies = build_lines(lambda s: s.percentile_ms(0.5)) + build_lines(lambda s: s.percentile_ms(0.99), "5 3")
-    body = _render_heading(current.title, status or _describe_latest_second(current))
+    body = _render_heading(_describe_block(current), status)
     body += _render_legend([block.cell.arm for block, _ in shown], colours)
     body += _render_panel(_TOP, rate_title, rates, _AxisScale.linear(_list_values(rates)), span)
     top, latency_title = _TOP + _HEIGHT + _GAP, "latency, ms (logarithmic): p50, p99 dashed"
     body += _render_panel(top, latency_title, latencies, _AxisScale.logarithmic(_list_values(latencies)), span)
     if activity and activity.cpu_percent:
-        panel, top = _render_cpu_panel(top + _HEIGHT + _GAP, activity, cpu_colours or {}, first_second, span)
+        panel, top = _render_cpu_panel(top + _HEIGHT + _GAP, activity, cpu_colours, first_second, span)
         body += panel
     body += _render_time_axis(top + _HEIGHT, [min(seconds) for _, seconds in shown], span)
     if activity:
@@ -318,7 +158,7 @@ def _render_activity_chart(activity: ClusterActivity, colours: Mapping[str, str]
     if not activity.cpu_percent and not activity.operations:
         return ""
     end = math.ceil(activity.until_s) - first_second
-    span = (max(0, end - _WINDOW_S), end)
+    span = (max(0, end - WINDOW_S), end)
     body, top = _render_cpu_panel(_GAP, activity, colours, first_second, span) if activity.cpu_percent else ("", _GAP)
     body += _render_time_axis(top + _HEIGHT, [], span)
     body += _render_operations(top, top + _HEIGHT, activity, first_second, span)
@@ -361,7 +201,7 @@ def _compute_block_rate(block: LoadBlock) -> float:
     return block.measured / block.measured_s if block.measured_s > 0 else 0.0
 
 
-def render_bar_chart(blocks: Sequence[LoadBlock], colours: Mapping[str, str], status: str = "") -> str:
+def _render_bar_chart(blocks: Sequence[LoadBlock], colours: Mapping[str, str], status: str) -> str:
     """Render an SVG bar chart of each block's throughput, in the order of measurement."""
     rates = [_compute_block_rate(block) for block in blocks]
     scale, width = _AxisScale.linear(rates), (_WIDTH - _LEFT) / max(len(blocks), _MIN_BAR_SLOTS)
@@ -386,7 +226,7 @@ def _wrap_in_svg(body: str, height: int) -> str:
     return f'<svg xmlns="http://www.w3.org/2000/svg" {size} {style}>{body}</svg>'
 
 
-def _describe_latest_second(block: ChartedBlock) -> str:
+def _describe_latest_second(block: LiveBlock) -> str:
     if not block.seconds:
         return "no response yet"
     latest = block.seconds[max(block.seconds)]
