@@ -92,9 +92,8 @@ def record_synthetic_run(folder: Path, requests: int) -> dict[str, Any]:
 
 def render_report(folder: Path, _: int) -> dict[str, Any]:
     """Execute the cells of that run's report, and time each."""
-    from labkit.analysis.report import notebook_json
+    from labkit.analysis.report import notebook_json, run_report
     from labkit.analysis.report.template import CellExecutor
-    from labkit.experiments import catalogue
     from labkit.results.store import read_run
 
     cpu_s_by_cell: dict[str, float] = {}
@@ -109,7 +108,7 @@ def render_report(folder: Path, _: int) -> dict[str, Any]:
 
     run = read_run(next(folder.glob("*/2*")))
     cells = TimedCellExecutor([run], variables={"run_id": str(run.path)})
-    for cell in catalogue.build_report_notebook(run)["cells"]:
+    for cell in run_report.build_report_notebook(run)["cells"]:
         cells.execute(cell)
     return {"cpu_seconds": round(time.process_time(), 2), "cells": cpu_s_by_cell}
 

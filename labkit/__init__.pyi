@@ -10,6 +10,9 @@ from .analysis.charts.over_time import over_time as over_time
 from .analysis.failover_playback import replay as replay
 from .analysis.frames import reference as reference
 from .analysis.report import sentences as sentences
+from .analysis.report.run_report import report as report
+from .analysis.run_answers import verdicts as verdicts
+from .analysis.run_methods import headline as headline
 from .analysis.statistics.bottleneck import bottleneck as bottleneck
 from .analysis.statistics.bottleneck import interventions as interventions
 from .cli.python_api import command as command
@@ -34,8 +37,6 @@ from .errors import RunInvalid as RunInvalid
 from .errors import RunNotFound as RunNotFound
 from .errors import RunUnreadable as RunUnreadable
 from .errors import WaitTimeout as WaitTimeout
-from .experiments.catalogue import report as report
-from .experiments.catalogue import verdicts as verdicts
 from .experiments.concurrency_sweep.parameters import ConcurrencySweep as ConcurrencySweep
 from .experiments.concurrency_sweep.runner import concurrency_sweep as concurrency_sweep
 from .experiments.cpu_budget.parameters import CpuBudget as CpuBudget
@@ -66,7 +67,6 @@ from .experiments.recording.recorder import Recording as Recording
 from .experiments.recording.recorder import record as record
 from .experiments.routing.parameters import Routing as Routing
 from .experiments.routing.runner import routing as routing
-from .experiments.run_analysis_methods import headline as headline
 from .experiments.run_by_name import run as run
 from .experiments.run_comparison import compare as compare
 from .experiments.runs_to_compare import sides_of as sides_of

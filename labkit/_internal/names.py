@@ -149,3 +149,7 @@ def remove_budget_suffix(workload: str, cpus: float | None) -> str:
 def remove_condition_suffix(workload: str, condition: str) -> str:
     """Return the plain name of a stored workload that ran under this ReplicaCondition."""
     return workload.removesuffix(CONDITION_SUFFIXES.get(condition, ""))
+
+
+FailIf = Literal["never", "invalid", "disturbed"]
+"""Which runs fail a job."""

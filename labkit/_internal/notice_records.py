@@ -13,6 +13,7 @@ from typing import Any, TextIO
 
 NOTICE_MIME = "application/vnd.labkit.notice+json"
 """The type of a notice's record. With an empty value, it marks its own output as a progress display."""
+FIGURES_MIME = "application/vnd.labkit.figures+json"
 RUNS_MIME = "application/vnd.labkit.runs+json"
 PROVENANCE_MIME = "application/vnd.labkit.provenance+json"
 

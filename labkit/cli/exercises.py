@@ -68,7 +68,7 @@ def exercise_command(chosen: str | None, name: str, discard: bool, hint: bool) -
     if isinstance(task, LiveClusterExercise):
         click.echo(f"\nLook around:  labkit status{option}    labkit psql pg2{option}    labkit logs pg2{option}")
     else:
-        from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pandas
+        from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pydantic
 
         # Suggest a notebook in which to record the required run: normally the exercise's lesson. The last lesson
         # records no run, so for its exercises suggest the experiment's notebook instead.

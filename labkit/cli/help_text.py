@@ -68,7 +68,7 @@ def write_command_list(formatter: click.HelpFormatter) -> None:
 
 def write_experiment_help(formatter: click.HelpFormatter, arguments: Sequence[str]) -> None:
     """Write the parameters of the experiment named in `arguments`, or list all experiments if none is named."""
-    from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pandas
+    from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pydantic
 
     experiment = next((EXPERIMENTS[word] for word in arguments if word in EXPERIMENTS), None)
     if experiment is None:

@@ -15,12 +15,11 @@ from labkit._internal import paths, text_decoding
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.names import GET_USER
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.report import k6_comparison
+from labkit.analysis.report import k6_comparison, run_report
 from labkit.analysis.report.run_summary import to_json_records
 from labkit.cli import summary_output, threshold_options
 from labkit.cli.options import add_label_options, as_json_option, full_summary_option, no_report_option
 from labkit.errors import BadInput
-from labkit.experiments import catalogue
 from labkit.experiments.imported import findings, log_import, other_tools, run_writer
 from labkit.experiments.imported.k6 import is_json_log
 from labkit.loadgen.workloads import SERVICE_ENDPOINTS
@@ -105,7 +104,7 @@ def import_command(
     for remark in dict.fromkeys(remark for block in findings.list_imported_blocks(run) for remark in block.remarks):
         click.echo(remark, err=True)
     verdicts = expectations.evaluate([run])
-    page = None if no_report else catalogue.report(run, verdicts)
+    page = None if no_report else run_report.report(run, verdicts)
     summary_output.print_result_and_exit_on_failure(run, page, as_json=as_json, full=full, verdicts=verdicts)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from labkit.analysis.report import pdf, tables
+from labkit.analysis.report import pdf, run_report, tables
 from labkit.analysis.report.run_summary import to_json_records
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import run_comparison
@@ -17,7 +17,6 @@ from labkit.cli import summary_output, threshold_options
 from labkit.cli.options import as_json_option, full_summary_option, make_output_option, no_report_option, print_result
 from labkit.cli.short_run_names import format_shortest_path, make_run_name_shortener
 from labkit.errors import BadInput, LabkitError
-from labkit.experiments import catalogue
 from labkit.results.checkers import completeness
 from labkit.results.schema.answer import Answer
 from labkit.results.store import Run, open_run
@@ -65,7 +64,7 @@ def report_command(
         return
     if as_pdf:
         pdf.find_browser()  # fail before the slow rendering if no browser is installed
-    page = catalogue.report(recorded, verdicts)
+    page = run_report.report(recorded, verdicts)
     if as_pdf:
         page = pdf.print_to_pdf(page)
     if output is not None:

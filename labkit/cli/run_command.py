@@ -90,21 +90,22 @@ def run_experiment_command(
     if not no_report:
         click.echo(_describe_duration(spec, parameters), err=True)
     # Imported late, so that invalid parameters are rejected before these slow imports.
+    from labkit.analysis import run_answers
+    from labkit.analysis.report import run_report
     from labkit.cli import summary_output
-    from labkit.experiments import catalogue
 
     try:
         with run_labels.label_new_runs(label, note):
             recorded = _run_experiment(parameters)
         verdicts = _evaluate_thresholds(recorded, expectations)
-        page = None if no_report else catalogue.report(recorded, verdicts)
+        page = None if no_report else run_report.report(recorded, verdicts)
     except KeyboardInterrupt as error:
         hint = "any measurements so far are kept: `labkit runs` lists the run"
         click.echo(f"{interrupts.describe_interrupt(error)}; {hint}", err=True)
         click.get_current_context().exit(interrupts.interrupt_exit_code(error))
     summary_output.print_result_and_exit_on_failure(recorded, page, as_json=as_json, full=full, verdicts=verdicts)
     # Depending on `fail_if`, raise RunError if the run is invalid or if other programs competed with it for the CPU.
-    catalogue.verdicts(recorded, parameters.fail_if)
+    run_answers.verdicts(recorded, parameters.fail_if)
 
 
 def _evaluate_thresholds(recorded: Run, expectations: threshold_options.ThresholdOptions) -> ThresholdReport | None:
@@ -117,7 +118,8 @@ def _evaluate_thresholds(recorded: Run, expectations: threshold_options.Threshol
 
 def _run_experiment(parameters: Parameters) -> Run:
     """Run the experiment and store its summary, or open the recorded run that `run_id` names."""
-    from labkit.experiments import catalogue, run_by_name
+    from labkit.analysis import run_answers
+    from labkit.experiments import run_by_name
 
     try:
         with contextlib.redirect_stdout(sys.stderr):  # standard output is for the result
@@ -131,7 +133,7 @@ def _run_experiment(parameters: Parameters) -> Run:
         raise RunError(f"the experiment failed unexpectedly:\n{traceback.format_exc().rstrip()}") from error
     if not parameters.as_dict().get("run_id"):
         # Store the summary, so that `labkit runs` need not read every request.
-        recorded.save_summary(catalogue.build_summary(recorded))
+        recorded.save_summary(run_answers.build_summary(recorded))
     return recorded
 
 

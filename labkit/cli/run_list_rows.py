@@ -41,8 +41,8 @@ def build_table_row(path: Path) -> dict[str, Any]:
 def build_json_row(path: Path) -> dict[str, Any]:
     """Return a run's row for --json. An unreadable run is listed with the reason."""
     # Imported late, because they load pandas. The text table can usually be built without it.
+    from labkit.analysis import run_kinds
     from labkit.analysis.report.run_summary import had_cpu_interference, to_json_records
-    from labkit.experiments import catalogue
 
     row: dict[str, Any] = {
         "id": escape_control_characters(f"{path.parent.name}/{path.name}"),
@@ -55,7 +55,7 @@ def build_json_row(path: Path) -> dict[str, Any]:
     row |= {"valid": False, "problems": [], "disturbed": None, "label": "", "note": ""}
     try:
         run = read_run(path)
-        experiment = catalogue.get_run_kind(run)
+        experiment = run_kinds.get_run_kind(run)
         row |= {"status": run.status, "state": run.state, "when": run.record.epoch.utc}
         row |= {"problem": completeness.explain_incomplete(run) if run.state in ("cut off", "failed") else None}
         row |= {"label": run.label, "note": run.record.note}
@@ -92,6 +92,6 @@ def _load_or_compute_answer(run: Run) -> Answer | None:
     if (stored := _read_stored_summary(run)) is not None and stored.answer is not None:
         return stored.answer
     # Imported late, because it loads pandas.
-    from labkit.experiments import catalogue
+    from labkit.analysis import run_answers
 
-    return None if completeness.make_no_results_error(run) else catalogue.build_answer(run)
+    return None if completeness.make_no_results_error(run) else run_answers.build_answer(run)

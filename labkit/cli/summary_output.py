@@ -10,11 +10,11 @@ from pathlib import Path
 import click
 import pandas as pd
 
+from labkit.analysis import run_answers, run_kinds
 from labkit.analysis.summaries import measures, plain_text, wide_tables
 from labkit.analysis.summaries.line_wrapping import TERMINAL_WIDTH
 from labkit.analysis.thresholds.results import ThresholdReport
 from labkit.cli.short_run_names import format_shortest_path, make_run_name_shortener
-from labkit.experiments import catalogue
 from labkit.results.schema.answer import Answer
 from labkit.results.store import Run
 
@@ -29,12 +29,12 @@ def print_result_and_exit_on_failure(
     """Print a run's summary. Exit with 1 if the run is not valid or fails its thresholds."""
     run.warn_if_sample()
     if as_json:
-        summary = catalogue.build_summary(run)
+        summary = run_answers.build_summary(run)
         extra = {"report": page and str(page)} | ({} if verdicts is None else {"thresholds": verdicts.as_json()})
         click.echo(json.dumps(summary.as_json() | extra, ensure_ascii=False, indent=1))
         valid = summary.valid
     else:
-        answer, findings = catalogue.build_answer(run), catalogue.get_run_kind(run).findings
+        answer, findings = run_answers.build_answer(run), run_kinds.get_run_kind(run).findings
         if verdicts is not None:
             answer = verdicts.waive_allowed_errors(answer)
         # Keep `run` and `report` as the last two lines: users' scripts rely on that.

@@ -6,43 +6,21 @@ generated` writes every list of experiments from these declarations.
 
 from __future__ import annotations
 
-import importlib
-from abc import ABC, abstractmethod
+import shlex
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import Any
 
 from labkit._internal import paths
-from labkit._internal.names import LOAD_TEST
+from labkit.analysis.run_kinds import RunKind
+from labkit.kit.parameters import sensitive_parameters
 from labkit.kit.parameters.server_parameters import ServerParameters
-from labkit.results.schema import IMPORTED, RECORDING, Block, LoadBlock
-
-if TYPE_CHECKING:  # imports pandas, which the parameter modules must not load
-    from labkit.analysis.report.run_summary import FindingsModule, SummaryModule
-
-
-class _RunKind(ABC):
-    """A kind of run, whose `package` holds findings.py, summary.py and report.md."""
-
-    @property
-    @abstractmethod
-    def package(self) -> str: ...
-
-    @property
-    def findings(self) -> FindingsModule:
-        return cast("FindingsModule", importlib.import_module(f"{self.package}.findings"))
-
-    @property
-    def summary_module(self) -> SummaryModule:
-        return cast("SummaryModule", importlib.import_module(f"{self.package}.summary"))
-
-    @property
-    def report_template(self) -> Path:
-        return Path(__file__).with_name(self.package.rpartition(".")[2]) / "report.md"
+from labkit.results.schema import Block, LoadBlock, Scalar
+from labkit.results.store import Run
 
 
 @dataclass(frozen=True)
-class Experiment(_RunKind):
+class Experiment(RunKind):
     """An experiment's parameter class, research question and other metadata, with access to its modules."""
 
     parameters: type[ServerParameters]
@@ -52,7 +30,6 @@ class Experiment(_RunKind):
     duration: str
     """How long a run with the defaults takes on 2 cores, in words: `four minutes`."""
     key_parameters: tuple[str, ...]
-    """The parameters that are shown in a list of runs."""
     blocks: type[Block] = LoadBlock
     entry_point: str = ""
     """The name of the function in runner.py that runs the experiment; empty if it is named like the folder."""
@@ -69,24 +46,31 @@ class Experiment(_RunKind):
     def notebook_path(self) -> Path:
         return paths.notebooks_folder() / self.notebook
 
-
-@dataclass(frozen=True)
-class NonExperimentRunKind(_RunKind):
-    """Metadata of runs that are not experiments: imports, load tests and recordings. Their code is in `folder`."""
-
-    folder: str
-    question: str
-    key_parameters: tuple[str, ...]
-
     @property
-    def package(self) -> str:
-        return f"labkit.experiments.{self.folder}"
+    def default_parameters(self) -> dict[str, Scalar]:
+        return {row["name"]: row["default"] for row in self.list_parameters()}
 
+    def list_parameters(self) -> list[dict[str, Any]]:
+        return self.parameters.table()
 
-RUN_KINDS = {
-    IMPORTED: NonExperimentRunKind("imported", "What do these requests show?", ("tool",)),
-    LOAD_TEST: NonExperimentRunKind(
-        "load_test", "How does this load perform?", ("workload", "on", "vus", "rate", "connections")
-    ),
-    RECORDING: NonExperimentRunKind("recording", "How did the cluster perform during this recording?", ("log",)),
-}
+    def find_changed_parameters(self, run: Run) -> dict[str, Scalar]:
+        """Return the run's parameters that differ from their defaults, omitting any that labkit no longer has."""
+        defaults = self.default_parameters
+        recorded = {name: value for name, value in run.parameters.items() if name in defaults and name != "run_id"}
+        # labkit never records parameters that hold shell commands, so someone else put any such value into run.json.
+        # Mask it, because these parameters go into the rerun command, which users paste into a shell.
+        recorded |= {
+            name: sensitive_parameters.NOT_RECORDED
+            for name in sensitive_parameters.COMMAND_PARAMETERS
+            if recorded.get(name)
+        }
+        return {name: value for name, value in recorded.items() if value != defaults[name]}
+
+    def build_rerun_command(self, run: Run) -> str:
+        """Return the `labkit run` command that repeats the run with the same parameters and label."""
+        words = ["labkit", "run", run.experiment]
+        for name, value in self.find_changed_parameters(run).items():
+            words += ["-p", f"{name}={value}"]
+        if run.label:
+            words += ["--label", run.label]
+        return shlex.join(words)

@@ -1,71 +1,27 @@
-"""Notebook output with a run's key numbers and report link, and `labkit.collect`, which reads the numbers back."""
+"""`labkit.collect`, which reads the key numbers of runs back from executed notebooks."""
 
 from __future__ import annotations
 
-import html
 import json
-import os
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 import pandas as pd
 
 from labkit._internal.names import LOAD_TEST
-from labkit._internal.notice_records import RUNS_MIME
+from labkit._internal.notice_records import FIGURES_MIME, RUNS_MIME
 from labkit._internal.secret_masking.notebook_masker import NotebookSecrets, replace_secrets
 from labkit._internal.secret_masking.parameters import mask_parameter
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.analysis.report import notebook_json, run_summary
-from labkit.analysis.statistics.load_conditions import (
-    CHECKSUM,
-    CONDITION_NAMES,
-    compute_script_checksum,
-    describe_conditions,
-)
+from labkit.analysis.notebook_figures import NUMBER_COLUMNS, STEP_COLUMN, TEXT_COLUMNS, join_names
+from labkit.analysis.report import notebook_json
+from labkit.analysis.statistics.load_conditions import CHECKSUM, CONDITION_NAMES, describe_conditions
 from labkit.errors import BadInput
-from labkit.experiments.notebook_figures import (
-    NUMBER_COLUMNS,
-    STEP_COLUMN,
-    TEXT_COLUMNS,
-    build_figure_records,
-    build_resource_records,
-    join_names,
-)
 from labkit.kit.parameters.notebook_parameters import read_literal_assignments
-from labkit.results.schema import Scalar
-from labkit.results.schema.answer import Answer
-from labkit.results.store import Run
 
-FIGURES_MIME = "application/vnd.labkit.figures+json"
 _RUN_COLUMNS = ("notebook", "run", "experiment", "valid", "disturbed", "problem")
-
-
-class HtmlPagePath(Path):
-    """The path of an HTML page, which a notebook displays as a link."""
-
-    def _repr_html_(self) -> str | None:
-        # Jupyter resolves a link relative to the notebook's folder, which is the kernel's working directory.
-        link = f'<a href="{quote(os.path.relpath(self))}">Open the report</a>: <code>{html.escape(str(self))}</code>'
-        return link if self.suffix == ".html" else None
-
-
-def build_run_metadata(run: Run, answer: Answer, changed: Mapping[str, Scalar]) -> dict[str, Any]:
-    """Return the JSON that a notebook stores for a run. `changed` holds the non-default parameters."""
-    checksum = compute_script_checksum(run)
-    return {
-        "run": run.id,
-        "experiment": run.experiment,
-        "valid": not answer.problems,
-        "problems": list(answer.problems),
-        "disturbed": run_summary.had_cpu_interference(run),
-        "parameters": run.parameters | ({CHECKSUM: checksum} if checksum else {}),
-        "changed": list(changed),
-        "figures": build_figure_records(run, answer),
-        "resources": build_resource_records(run),
-    }
 
 
 def collect(folder: str | Path, *, resources: bool = False) -> pd.DataFrame:

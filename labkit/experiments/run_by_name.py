@@ -8,6 +8,7 @@ import os
 from collections.abc import Sequence
 from concurrent.futures import Executor
 
+from labkit.analysis import run_answers
 from labkit.analysis.thresholds import parser
 from labkit.errors import BadInput
 from labkit.experiments import catalogue, quick_preset, threshold_checks
@@ -64,7 +65,7 @@ def run(
     # Apply `fail_if` only if it was passed to this call. A notebook applies the value from its parameter cell itself,
     # after it has shown its results.
     if "fail_if" in values:
-        catalogue.verdicts(result, validated.fail_if)
+        run_answers.verdicts(result, validated.fail_if)
     return result
 
 

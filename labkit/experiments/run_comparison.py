@@ -17,6 +17,7 @@ from labkit.analysis.frames import block_timeline, disturbed_blocks
 from labkit.analysis.frames.host_cpu import name_other_programs_in
 from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.run_methods import describe_lost_rows
 from labkit.analysis.statistics import compare as comparison_statistics
 from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.compare import METRICS
@@ -30,7 +31,6 @@ from labkit.analysis.statistics.run_pairing import (
     pair_rows,
 )
 from labkit.errors import BadInput
-from labkit.experiments.run_analysis_methods import describe_lost_rows
 from labkit.results.checkers import completeness
 from labkit.results.run_selection import RunReference, resolve_runs
 from labkit.results.schema import LoadBlock

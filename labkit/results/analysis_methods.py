@@ -1,6 +1,6 @@
 """The analysis methods of `Run`.
 
-Their results depend on the run's experiment, so they import the code of a higher layer when they are called.
+They are shortcuts to `labkit.analysis`, a higher layer, which they import when they are called.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class PlotSelection(TypedDict, total=False):
 
 
 class AnalysisMixin:
-    """The methods of `Run` whose results depend on the run's experiment."""
+    """The methods of `Run` that summarize, tabulate and plot the run."""
 
     @property
     def _run(self) -> Run:
@@ -43,14 +43,14 @@ class AnalysisMixin:
     @property
     def answer(self) -> Answer:
         """The run's result, or why it is unknown. Raises RunUnreadable if a file that it needs is damaged."""
-        from labkit.experiments.run_analysis_methods import build_answer
+        from labkit.analysis.run_methods import build_answer
 
         return build_answer(self._run)
 
     @property
     def warnings(self) -> list[str]:
         """All of the run's warnings as sentences, the most serious first. Reasons why it is not valid come first."""
-        from labkit.experiments.run_analysis_methods import list_warnings
+        from labkit.analysis.run_methods import list_warnings
 
         return list_warnings(self._run)
 
@@ -71,7 +71,7 @@ class AnalysisMixin:
     @property
     def problem(self) -> str | None:
         """The reason why the run did not pass; None if it passed."""
-        from labkit.experiments.run_analysis_methods import explain_failure
+        from labkit.analysis.run_methods import explain_failure
 
         return explain_failure(self._run)
 
@@ -105,7 +105,7 @@ class AnalysisMixin:
         sample that ships with an installed labkit, the page goes into `reports/` in the data folder. Raises
         RunUnreadable if nothing was measured, and BadInput if the page cannot be written.
         """
-        from labkit.experiments.run_analysis_methods import write_report
+        from labkit.analysis.run_methods import write_report
 
         return write_report(self._run, path)
 
@@ -127,7 +127,7 @@ class AnalysisMixin:
         failover the phase is `before the fault` or `after the fault`. For a run without individual requests the frame
         is empty, and a warning says what the run has instead. Raises RunUnreadable if a file is damaged.
         """
-        from labkit.experiments.run_analysis_methods import tabulate_requests
+        from labkit.analysis.run_methods import tabulate_requests
 
         return tabulate_requests(self._run)
 
@@ -143,7 +143,7 @@ class AnalysisMixin:
 
         The latencies are NaN if no request succeeded or timed out. A read load has more columns: `frames.per_second`.
         """
-        from labkit.experiments.run_analysis_methods import tabulate_per_second
+        from labkit.analysis.run_methods import tabulate_per_second
 
         return tabulate_per_second(self._run)
 
@@ -169,7 +169,7 @@ class AnalysisMixin:
         A value that was not measured is NaN, and `labkit.frames.not_measured(run)` has the reason. The frame is empty,
         with a warning, for a run without samples. Raises RunUnreadable if a file is damaged.
         """
-        from labkit.experiments.run_analysis_methods import tabulate_resources
+        from labkit.analysis.run_methods import tabulate_resources
 
         return tabulate_resources(self._run)
 
@@ -187,7 +187,7 @@ class AnalysisMixin:
         Client sessions and their parallel workers count; idle sessions and background processes do not. A node has no
         rows while it does not respond. The frame is empty, with a warning, for a run without these samples.
         """
-        from labkit.experiments.run_analysis_methods import tabulate_waits
+        from labkit.analysis.run_methods import tabulate_waits
 
         return tabulate_waits(self._run)
 
@@ -198,7 +198,7 @@ class AnalysisMixin:
         also has these two columns. Messages are as in `Node.log`, but without the values of rows, keys and parameters,
         and the literals of statements. Warns if a log is truncated or was not recorded, as on attached servers.
         """
-        from labkit.experiments.run_analysis_methods import tabulate_log
+        from labkit.analysis.run_methods import tabulate_log
 
         return tabulate_log(self._run)
 
@@ -208,7 +208,7 @@ class AnalysisMixin:
         Intervals are in seconds, LSNs in bytes, and booleans 0 or 1. A run of several arms also has the columns
         workload and arm. A sample that failed has no rows, and causes a warning. Raises BadInput for an unknown name.
         """
-        from labkit.experiments.run_analysis_methods import tabulate_samples
+        from labkit.analysis.run_methods import tabulate_samples
 
         return tabulate_samples(self._run, name)
 
@@ -229,17 +229,17 @@ class AnalysisMixin:
         The arguments are those of `labkit.plots.side_by_side`. A run of several workloads or arms
         has a column for each, unless `workload=` and `arm=` select one. `request=` selects one request of a mix.
         """
-        from labkit.experiments.run_analysis_methods import plot
+        from labkit.analysis.plots.over_time import side_by_side
 
-        return plot(self._run, metrics, {"ax": ax, "axes": axes, "label": label, "figsize": figsize, **selection})
+        return side_by_side(self._run, metrics, ax=ax, axes=axes, label=label, figsize=figsize, **selection)
 
     def _figures(self) -> pd.DataFrame:
-        from labkit.experiments.run_analysis_methods import tabulate_main_results
+        from labkit.analysis.run_methods import tabulate_main_results
 
         return tabulate_main_results(self._run)
 
     def _build_notebook_record(self) -> dict[str, Any]:
-        from labkit.experiments.run_analysis_methods import build_notebook_record
+        from labkit.analysis.run_methods import build_notebook_record
 
         return build_notebook_record(self._run)
 
@@ -249,16 +249,16 @@ class AnalysisMixin:
         return f"<Run {run.id}{label}: {run.state}{', a sample' if run.is_sample else ''}>"
 
     def __str__(self) -> str:
-        from labkit.experiments.run_analysis_methods import format_as_text
+        from labkit.analysis.run_methods import format_as_text
 
         return format_as_text(self._run)
 
     def _repr_mimebundle_(self, **_: Any) -> dict[str, Any]:
-        from labkit.experiments.run_analysis_methods import build_mime_bundle
+        from labkit.analysis.run_display import build_mime_bundle
 
         return {**build_mime_bundle(self._run), RUN_MIME: {"id": self._run.id, "path": str(self._run.path)}}
 
     def _ipython_display_(self) -> None:
-        from labkit.experiments.run_analysis_methods import display
+        from labkit.analysis.run_display import display_run
 
-        display(self._run, self._repr_mimebundle_())
+        display_run(self._run, self._repr_mimebundle_())

@@ -12,9 +12,9 @@ from fixtures.synthetic_runs import sample_of
 
 import labkit
 from labkit._internal import paths
+from labkit.analysis import run_answers
 from labkit.analysis.report import report
 from labkit.clusters.waiting import wait_until
-from labkit.experiments import catalogue
 from labkit.results.store import Run, read_run
 
 pytestmark = needs("chromium")
@@ -27,7 +27,7 @@ def export_report(run: Run, folder: Path, *shown: str) -> Path:
     cells = [{"cell_type": "code", "metadata": {}, "source": "", "outputs": outputs}]
     (notebook := folder / "notebook.ipynb").write_text(json.dumps({"cells": cells, "metadata": {}}), encoding="utf-8")
     return report.write_run_report(
-        notebook, folder / "report.html", run, catalogue.build_summary(run), catalogue.build_answer_chart(run)
+        notebook, folder / "report.html", run, run_answers.build_summary(run), run_answers.build_answer_chart(run)
     )
 
 

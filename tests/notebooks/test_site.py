@@ -26,7 +26,8 @@ from sphinx.search.en import SearchEnglish
 
 from labkit import frames, plots
 from labkit._internal import paths
-from labkit.analysis.report import report
+from labkit.analysis import run_kinds
+from labkit.analysis.report import report, run_report
 from labkit.course.site import build, gallery, notebook_cache
 from labkit.course.site.run_collection import SAMPLES_MACHINE, RunWithMachineName, UnreadableRun, collect_runs
 from labkit.errors import BadInput
@@ -302,7 +303,7 @@ def test_report_is_exported_as_pdf(site: Path, tmp_path: Path, monkeypatch: pyte
     """Reuse a page that the site has already rendered."""
     (page,) = (site / "runs" / SAMPLES_MACHINE).glob(f"{MEASURED.parent.name}-*.html")
     drawn = Path(shutil.copy(page, tmp_path))
-    monkeypatch.setattr(catalogue, "report", lambda *_: drawn)
+    monkeypatch.setattr(run_report, "report", lambda *_: drawn)
     done = invoke("report", str(MEASURED), "--pdf", "-o", str(tmp_path / "mine.pdf"))
     assert Path(done.output.split()[-1]).resolve() == tmp_path / "mine.pdf"
     assert (tmp_path / "mine.pdf").read_bytes().startswith(b"%PDF")
@@ -391,7 +392,7 @@ def test_site_command_refuses_an_unrelated_output_folder_and_an_unknown_machine_
 )
 def test_rerun_command_reproduces_the_parameters_of_a_run(sample: Path) -> None:
     run = read_run(sample)
-    words = re.findall(r"-p ('[^']+'|\S+)", catalogue.build_rerun_command(run))
+    words = re.findall(r"-p ('[^']+'|\S+)", run_kinds.get_run_kind(run).build_rerun_command(run))
     given = dict(word.strip("'").split("=", 1) for word in words)
     kind = EXPERIMENTS[run.experiment].parameters
     known = {name: value for name, value in run.parameters.items() if name in kind.model_fields and name != "run_id"}

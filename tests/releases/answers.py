@@ -16,8 +16,8 @@ from releases.storing import CLUSTER
 
 import labkit
 from labkit import cli
+from labkit.analysis.report import run_report
 from labkit.cli import report_commands
-from labkit.experiments import catalogue
 
 REPORTED = ("read-scaling", "failover", "durability-matrix", "managed-failover", "quorum-commit")
 REPORTED += ("streaming-replication", "promotion-crash", "read-consistency")
@@ -85,7 +85,7 @@ def invoke(line: str) -> tuple[int, Any]:
     if line.startswith("labkit failover"):
         labkit.up(CLUSTER, 1).node("pg1").control.kill()
     with (
-        mock.patch.object(catalogue, "report", lambda run, _: run.report_path),
+        mock.patch.object(run_report, "report", lambda run, _: run.report_path),
         mock.patch.object(report_commands, "_import_renderer"),
     ):
         done = CliRunner().invoke(cli.main, shlex.split(line)[1:], prog_name="labkit")

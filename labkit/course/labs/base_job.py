@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from labkit.analysis import run_answers
 from labkit.analysis.charts.notebook_output import display_outputs
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import ProviderName
@@ -12,7 +13,6 @@ from labkit.course.labs import lab_report, memory_limit
 from labkit.course.labs.lab_parameters import LabParameters
 from labkit.course.labs.lab_reservation import RESERVATIONS
 from labkit.course.provenance import kernel_page
-from labkit.experiments import catalogue
 from labkit.kit.measuring import notebook_runs
 from labkit.results.store import Run
 
@@ -53,7 +53,7 @@ class BaseJob:
         if self._fail_if != "never":
             for run in self._open_own_runs():
                 if self._can_fail_job(run):
-                    catalogue.verdicts(run, self._fail_if)
+                    run_answers.verdicts(run, self._fail_if)
 
     def _can_fail_job(self, run: Run) -> bool:
         """Return False for a control or an optional load."""

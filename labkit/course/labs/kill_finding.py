@@ -9,10 +9,10 @@ from typing import Literal
 from labkit._internal import paths
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.frames.block_timeline import tabulate_operations
+from labkit.analysis.notebook_figures import SERIES_NAMES
 from labkit.course.labs.acknowledged_writes import tabulate_successes
 from labkit.course.labs.sync_rep_waits import count_waiting_commits
 from labkit.errors import RunError
-from labkit.kit.measuring.notebook_runs import SERIES_NAMES
 from labkit.results import run_labels
 from labkit.results.schema.events import UserOperation
 from labkit.results.store import Run, read_run

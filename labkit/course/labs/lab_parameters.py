@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from pydantic import AfterValidator
 
 from labkit._internal.distribution import __version__
-from labkit._internal.names import PRIMARY_ONLY, REPLICAS, Policy
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS, FailIf, Policy
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable
 from labkit.clusters.providers import provider_metadata
@@ -34,7 +34,7 @@ from labkit.kit.backend.discovery.backend_api import (
 )
 from labkit.kit.http_api import http
 from labkit.kit.parameters import notebook_parameters
-from labkit.kit.parameters.base import AUTO, FailIf, Parameters, param, param_with_new_default
+from labkit.kit.parameters.base import AUTO, Parameters, param, param_with_new_default
 
 _LAB_1_REPLICAS = 2
 _GET_CURRENT_LAB = (

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit._internal import paths, progress
+from labkit.analysis import run_answers, run_display
 from labkit.analysis.charts import Chart, with_style_sheet
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
@@ -31,7 +32,7 @@ from labkit.course.runtime import guesses
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, load_lesson
 from labkit.course.runtime.widget_card import build_widget_container
 from labkit.errors import LabkitError, ProviderUnavailable
-from labkit.experiments import catalogue, quick_preset, run_by_name
+from labkit.experiments import quick_preset, run_by_name
 from labkit.kit.parameters import notebook_parameters, sensitive_parameters
 from labkit.kit.parameters.base import Parameters
 from labkit.kit.parameters.server_parameters import ServerParameters
@@ -190,7 +191,7 @@ class LessonSession:
             run = sample
         if self.live:
             with progress.show_step_in_notebook("reading the recorded run", about_s=2):
-                catalogue.build_mime_bundle(run)
+                run_display.build_mime_bundle(run)
         return run
 
     def picture(self, *subject: Any) -> object:
@@ -238,7 +239,7 @@ class LessonSession:
         parameters = self.p or Parameters.build({"fail_if": self._namespace.get("fail_if")})
         if (fail_if := parameters.choose_fail_if()) != "never":
             for run in self._list_shown_runs():
-                catalogue.verdicts(run, fail_if)
+                run_answers.verdicts(run, fail_if)
 
     def _list_shown_runs(self) -> list[Run]:
         """Return the lesson's run, or the runs that a lesson without an experiment compares."""
@@ -263,7 +264,7 @@ class LessonSession:
             # Fall back to the experiment's own chart if the run lacks the configuration that the lesson plots.
             with contextlib.suppress(LookupError, StopIteration):
                 return self._lesson.build_chart(run)
-        return catalogue.build_answer_chart(run)
+        return run_answers.build_answer_chart(run)
 
     def _find_answer(self, question: Question, *subject: Any) -> MeasuredAnswer:
         try:

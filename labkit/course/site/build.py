@@ -15,6 +15,7 @@ from pydantic import BaseModel
 
 from labkit._internal import files, paths, progress
 from labkit._internal.remedies import Remedy
+from labkit.analysis import run_kinds
 from labkit.analysis.charts import read_style_sheet
 from labkit.course.outline import list_lab_notebooks, list_lesson_notebooks
 from labkit.course.site import api_reference, doc_pages, gallery, lessons, notebook_cache
@@ -22,7 +23,6 @@ from labkit.course.site.gallery import RunCard
 from labkit.course.site.notebook_cache import NotebookJob
 from labkit.course.site.run_collection import LOCAL_MACHINE, SAMPLES_MACHINE, RunWithMachineName, UnreadableRun
 from labkit.errors import BadInput, LabkitError
-from labkit.experiments import catalogue
 from labkit.results.store import Run
 
 _HERE = Path(__file__).parent
@@ -135,7 +135,7 @@ def _replace_site(new_site: Path, output: Path, old: Path) -> None:
 
 
 def _make_report_job(entry: RunWithMachineName) -> NotebookJob:
-    return notebook_cache.make_notebook_job(catalogue.get_run_kind(entry.run).report_template, {"run_id": entry.run})
+    return notebook_cache.make_notebook_job(run_kinds.get_run_kind(entry.run).report_template, {"run_id": entry.run})
 
 
 def _write_reports(

@@ -12,6 +12,7 @@ import jinja2
 from pydantic_core import to_json
 
 from labkit._internal.error_text import escape_control_characters
+from labkit.analysis import run_answers, run_kinds
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.summaries.html import render_inline_code
 from labkit.course.site import doc_pages
@@ -81,7 +82,7 @@ def _build_card(entry: RunWithMachineName, notebook: Path | str, folder: Path) -
         "host": f"{host.cores} cores, {host.cpu}" if host else _UNKNOWN_HOST,
         "when": run.record.epoch.utc[:16].replace("T", " "),
         "parameters": {name: value for name, value in run.parameters.items() if name != "run_id"},
-        "command": catalogue.build_rerun_command(run),
+        "command": run_kinds.get_run_kind(run).build_rerun_command(run),
     }
     reason = str(notebook)
     if isinstance(notebook, Path):
@@ -97,8 +98,8 @@ def _write_report(entry: RunWithMachineName, notebook: Path, folder: Path, comma
     from labkit.analysis.report import report
 
     run, name = entry.run, report_path(entry)
-    summary = catalogue.build_summary(run)
-    answer, picture = summary.answer or run.answer, catalogue.build_answer_chart(run)
+    summary = run_answers.build_summary(run)
+    answer, picture = summary.answer or run.answer, run_answers.build_answer_chart(run)
     report.write_run_report(notebook, folder / name, run, summary, picture, command, home="../../runs.html")
     return {
         "state": "not valid" if run.state == "complete" and answer.problems else run.state,

@@ -71,9 +71,8 @@ def _set_python_safe_path() -> Iterator[None]:
 
 def _execute_job(notebook: Path, runs: tuple[tuple[str, Path], ...], cache_path: Path) -> str:
     """Execute one job in a worker process. Return the error message, or an empty string on success."""
-    from labkit.analysis.report import template
+    from labkit.analysis.report import run_report, template
     from labkit.course.runtime import headless
-    from labkit.experiments import catalogue
 
     unfinished = cache_path.with_suffix(f".{os.getpid()}.tmp")
     try:
@@ -81,7 +80,7 @@ def _execute_job(notebook: Path, runs: tuple[tuple[str, Path], ...], cache_path:
             headless.execute_lesson(notebook, {name: str(run) for name, run in runs}, unfinished)
         else:
             run = read_run(dict(runs)["run_id"])
-            template.execute_notebook(catalogue.build_report_notebook(run), {"run_id": run}, unfinished)
+            template.execute_notebook(run_report.build_report_notebook(run), {"run_id": run}, unfinished)
     except Exception as error:
         unfinished.unlink(missing_ok=True)
         return describe_run_error(error)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from labkit._internal import paths
 from labkit._internal.error_text import escape_control_characters
+from labkit.analysis import run_kinds
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
 from labkit.results.layout import RECORD
@@ -87,7 +88,7 @@ def describe_run_error(error: Exception) -> str:
 
 def _require_known_experiment(run: Run) -> Run:
     """Return the run. Raises BadInput if this version of labkit does not have its experiment."""
-    catalogue.get_run_kind(run)
+    run_kinds.get_run_kind(run)
     return run
 
 

@@ -16,8 +16,6 @@ from labkit._internal.progress import get_kernel_shell
 from labkit.errors import LabkitError
 from labkit.results.store import Run, read_run
 
-SERIES_NAMES: dict[str, str] = {}
-"""The names to use in the column `series` for those run labels that differ between the jobs of a sweep."""
 LABELS_WITHOUT_VERDICT: set[str] = set()
 """The labels of a lab's optional loads, to which its parameter `fail_if` does not apply."""
 LABELS_WITHOUT_RECORD: set[str] = set()

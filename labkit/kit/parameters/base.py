@@ -28,6 +28,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticKnownError
 
 from labkit._internal import input_files, progress
+from labkit._internal.names import FailIf
 from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.secret_masking import mask_secrets
 from labkit.errors import BadInput, RunError
@@ -36,7 +37,6 @@ from labkit.kit.parameters.parameter_types import TextConversion, join_list
 from labkit.results.schema.base import ModelType
 
 _TYPE_NAMES: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a string"}
-FailIf = Literal["never", "invalid", "disturbed"]
 AUTO = "auto"
 _RUN_REFERENCES = ("run_id", "resume")
 _NEUTRAL_PARAMETERS = ("cluster", "keep_cluster", "by_hand")

@@ -25,6 +25,7 @@ from fixtures.lab_4_cells import (
 from fixtures.optional_programs import needs
 
 import labkit
+from labkit.analysis.notebook_figures import SERIES_NAMES
 from labkit.clusters.providers.compose.profiles import find_dependency_profiles
 from labkit.course.labs.lab_parameters import OwnStackLab
 from labkit.course.labs.own_stack import kill_plan, second_backend, stack_checks
@@ -79,7 +80,7 @@ def test_two_backends_need_no_first_loads_and_give_the_finding_the_table_and_the
     run_loads(names)
     turns = names["runs"]["after"]
     assert notebook_runs.list_finished_runs() == [*earlier_runs, *(run.path for run in turns)]  # the job's rows
-    assert {notebook_runs.SERIES_NAMES[run.label] for run in turns} == {"in turns"}
+    assert {SERIES_NAMES[run.label] for run in turns} == {"in turns"}
 
     names, shown = lab_4.start(before_url=second.url), []  # a new kernel
     assert list_ids(names["runs"]) == list_ids({"after": turns})

@@ -19,10 +19,10 @@ from fixtures.lab_4_cells import (
 )
 
 import labkit
+from labkit.analysis.notebook_figures import SERIES_NAMES
 from labkit.course.labs.own_stack import kill_plan
 from labkit.course.provenance import kernel_page
 from labkit.kit.backend import table_scans
-from labkit.kit.measuring.notebook_runs import SERIES_NAMES
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 READS = "[backend.get_user, backend.search]"

@@ -10,11 +10,11 @@ import psycopg
 import pytest
 
 import labkit
+from labkit.analysis.notebook_figures import build_figure_records
 from labkit.clusters.waiting import wait_until
 from labkit.course.labs.acknowledged_writes import tabulate_successes
 from labkit.course.labs.own_stack import loss_report
 from labkit.errors import BadInput
-from labkit.experiments.notebook_figures import build_figure_records
 
 TABLE = '"App"."user"'
 CREATE = f"""

@@ -9,9 +9,9 @@ from fixtures.synthetic_runs import shares_samples
 
 import labkit
 from labkit._internal import paths
+from labkit.analysis import run_answers
 from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries import paired_changes
-from labkit.experiments import catalogue
 from labkit.experiments.quorum_commit import findings as quorum
 from labkit.experiments.quorum_commit.summary import describe_sync_commit_cost
 from labkit.experiments.read_consistency.policy_stats import compute_policy_costs
@@ -26,7 +26,7 @@ SAMPLES = sorted((paths.project_folder() / "data" / "sample").glob("*/2*"))
 @shares_samples
 @pytest.mark.parametrize("path", SAMPLES, ids=lambda path: f"{path.parent.name}-{path.name[-6:]}")
 def test_every_change_of_a_sample_run_is_the_ratio_of_its_figures(path):
-    summary = catalogue.build_summary(labkit.open_run(path))
+    summary = run_answers.build_summary(labkit.open_run(path))
     assert summary.answer is not None
     changes = [(row.before, row.value, row.change) for row in summary.answer.rows]
     changes += [(row.get("baseline"), row.get("other"), row.get("relative")) for row in summary.differences]
@@ -89,7 +89,7 @@ def test_commit_summary_chart_and_steps_use_the_latencies_of_the_table():
     run = open_sample("quorum-commit")
     p50 = quorum.load_round_results(run).groupby("label")["commit_p50_ms"].mean().to_dict()
     assert quorum.summarize_commit_costs(run).set_index("label")["commit_p50_ms"].to_dict() == pytest.approx(p50)
-    assert {bar.label: bar.value for bar in catalogue.build_answer_chart(run).bars} == pytest.approx(p50)
+    assert {bar.label: bar.value for bar in run_answers.build_answer_chart(run).bars} == pytest.approx(p50)
     for row in run.answer.rows:
         assert [row.before, row.value] == pytest.approx([p50["async/local"], p50[row.label]])
     for step in quorum.latency_cost_per_level(run).itertuples():

@@ -18,11 +18,11 @@ from labkit._internal.number_formatting import (
     format_percent_one_decimal,
     format_quantity,
 )
+from labkit.analysis import run_answers
 from labkit.analysis.report import sentences, tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import run_comparison
 from labkit.errors import BadInput
-from labkit.experiments import catalogue
 from labkit.results.store import Run, open_run
 
 pytestmark = pytest.mark.slow
@@ -59,7 +59,7 @@ def test_table_summary_and_plot_show_the_same_difference(make_run: MakeRun) -> N
     )
     table = tables.headline(run).loc[("get-user", "requests/s")]
     assert (table["paired difference"], table["95 % interval"]) == (shown, limits)
-    told = catalogue.build_answer(run).rows[0]
+    told = run_answers.build_answer(run).rows[0]
     assert [told.change, told.low, told.high] == pytest.approx(list(row[["relative", "relative_low", "relative_high"]]))
     lines = plots.differences(compare.arms(run)).axes[0].get_lines()
     point = next(line for line in lines if line.get_marker() == "o")
@@ -75,7 +75,7 @@ def test_round_missing_from_one_arm_is_not_paired(make_run: MakeRun) -> None:
     run = make_run(rounds=3, workloads=("get-user",))
     run.update(blocks=run.blocks[:1])
     assert compare.arms(run).empty
-    assert catalogue.build_answer(run).says == "Nothing was compared."
+    assert run_answers.build_answer(run).says == "Nothing was compared."
 
 
 def test_arm_without_a_successful_response_gives_no_interval(make_run: MakeRun) -> None:
@@ -83,7 +83,7 @@ def test_arm_without_a_successful_response_gives_no_interval(make_run: MakeRun) 
     compared = compare.arms(run).set_index("metric")
     assert compared.loc["requests_per_s", "other"] == 0
     assert compared.loc[["requests_per_s", "p99_ms"], "relative_low"].isna().all()
-    found = catalogue.build_answer(run)
+    found = run_answers.build_answer(run)
     assert found.says == "Inconclusive."
     assert "replicas failed" in found.adds, "these are not too few rounds"
     assert {row.change for row in found.rows} == {None}

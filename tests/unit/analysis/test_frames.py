@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 
 from labkit.analysis import frames
 from labkit.analysis.report import tables
+from labkit.analysis.run_answers import verdicts
 from labkit.analysis.statistics import compare
 from labkit.errors import RunUnreadable
-from labkit.experiments.catalogue import verdicts
 from labkit.results.store import Run, RunStore
 
 pytestmark = pytest.mark.slow

@@ -15,11 +15,11 @@ from fixtures.synthetic_runs import ARMS, MORE_ARMS, UNMEASURED, MakeRun
 from matplotlib.figure import Figure
 
 from labkit import frames, plots
+from labkit.analysis import run_answers
 from labkit.analysis.plots import panels
 from labkit.analysis.plots.style import arm_colour
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
-from labkit.experiments import catalogue
 from labkit.results.store import Run
 
 pytestmark = pytest.mark.slow
@@ -162,10 +162,10 @@ def test_summary_plot_has_error_bars_for_this_run_but_not_for_the_reference_repo
 def test_comparison_with_the_original_study_is_omitted_for_attached_servers(make_run: MakeRun) -> None:
     """The original report measured servers that shared one machine, so it is not comparable."""
     run = make_run(rounds=4)
-    assert "original report saw" in str(catalogue.verdicts(run))
+    assert "original report saw" in str(run_answers.verdicts(run))
     run.update(provider="attach")
     assert not [column for column in tables.headline(run) if "original" in column]
-    assert "original report saw" not in str(catalogue.verdicts(run))
+    assert "original report saw" not in str(run_answers.verdicts(run))
     sheet = plots.headline(frames.rounds(run), frames.reference(run))
     assert {ax.get_title() for ax in sheet.axes} == {"get-user, this run", "search-users, this run"}
     assert "original" not in sheet.alt

@@ -13,11 +13,11 @@ from fixtures.synthetic_runs import MakeRun, edit
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
 from labkit import plots
+from labkit.analysis import run_answers
 from labkit.analysis.formatting import TextTable, UntruncatedTable
 from labkit.analysis.plots import style
 from labkit.analysis.report import html_embedding, report, tables
 from labkit.analysis.report.page import ReportFrontMatter
-from labkit.experiments import catalogue
 from labkit.results.schema.answer import Answer, Caveat, FollowUp
 from labkit.results.store import Run, read_run
 
@@ -106,7 +106,7 @@ def test_table_width_is_estimated_and_sentence_cells_are_marked() -> None:
 
 def test_summary_of_an_invalid_run_is_strict_json(make_run: MakeRun) -> None:
     run = make_run(failures={("get-user", "primary-only"): 10**6}, rounds=2)
-    summary = json.loads(json.dumps(catalogue.build_summary(run).as_json(), allow_nan=False))
+    summary = json.loads(json.dumps(run_answers.build_summary(run).as_json(), allow_nan=False))
     assert summary["valid"] is False
     assert summary["headline"][0]["p99_ms"] is None
     assert summary["verdicts"]

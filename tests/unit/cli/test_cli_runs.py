@@ -18,6 +18,7 @@ from releases import answers
 
 import labkit
 from labkit._internal import paths
+from labkit.analysis import run_answers
 from labkit.cli import run_list_rows, sample_rows
 from labkit.errors import BadInput, RunNotFound
 from labkit.experiments import catalogue
@@ -73,7 +74,7 @@ def test_runs_command_never_lists_an_ambiguous_short_id(run: Run) -> None:
 
 
 def test_runs_command_uses_the_stored_summary_unless_outdated(run: Run) -> None:
-    summary = catalogue.build_summary(run)
+    summary = run_answers.build_summary(run)
     kept = summary.model_copy(update={"answer": run.answer.model_copy(update={"short": "as it was kept"})})
     run.save_summary(kept)
     assert "as it was kept" in invoke("runs", "-n", "1").stdout

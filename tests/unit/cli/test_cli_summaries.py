@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 from releases import commands
 
 from labkit._internal import paths
+from labkit.analysis.report import run_report
 from labkit.analysis.summaries import plain_text, wide_tables
 from labkit.cli import help_text, main, summary_output
 from labkit.experiments import catalogue
@@ -35,7 +36,7 @@ SAMPLES = {path.parent.name: path for path in RunStore(paths.sample_runs_folder(
 @pytest.fixture(autouse=True)
 def _no_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
-    monkeypatch.setattr(catalogue, "report", lambda run, _: run.path / "derived" / "report.html")
+    monkeypatch.setattr(run_report, "report", lambda run, _: run.path / "derived" / "report.html")
 
 
 def rows_taken(printed: str) -> int:

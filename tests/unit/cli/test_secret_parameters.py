@@ -12,9 +12,9 @@ from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_outp
 from papermill.translators import PythonTranslator
 
 import labkit
+from labkit._internal.notice_records import FIGURES_MIME
 from labkit._internal.secret_masking import SECRET_PARAMETERS
 from labkit.course.hand_in.masking import MASK, SecretMasker
-from labkit.experiments.notebook_results import FIGURES_MIME
 from labkit.kit.backend.discovery.backend_api import BackendApi
 
 # No field has a secret's name, so only the parameter's declaration can cause the masking.

@@ -8,11 +8,10 @@ from pathlib import Path
 import nbformat
 
 from labkit._internal import paths
-from labkit.analysis.report import sections
+from labkit.analysis.report import run_report, sections
 from labkit.course import outline
 from labkit.course.exercises.live_cluster import EXERCISES
 from labkit.course.runtime import headless
-from labkit.experiments import catalogue
 from labkit.results.store import open_run
 
 
@@ -53,7 +52,7 @@ def test_glossary_links_resolve_in_jupyterlab_and_other_renderers() -> None:
 
 def test_report_embeds_its_glossary_and_has_no_external_links(tmp_path: Path) -> None:
     """A report is mailed as a single file, so it must not link to other files."""
-    page = catalogue.render_report_to(open_run("422c93"), tmp_path / "page.html").read_text(encoding="utf-8")
+    page = run_report.render_report_to(open_run("422c93"), tmp_path / "page.html").read_text(encoding="utf-8")
     targets = set(re.findall(r'<a href="(?!data:)([^"]*)"', page))
     assert {"#term-lsn", "#term-slot"} <= targets
     for target in targets:

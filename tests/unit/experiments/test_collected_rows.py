@@ -6,7 +6,7 @@ from fixtures.synthetic_runs import ARMS, as_if_asked, sample_of
 from releases import saving
 
 import labkit
-from labkit.experiments.notebook_results import FIGURES_MIME
+from labkit._internal.notice_records import FIGURES_MIME
 from labkit.results.store import save_script
 
 pytestmark = pytest.mark.slow

@@ -8,8 +8,8 @@ from fixtures.synthetic_runs import MakeRun, as_if_asked, sample_of
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from labkit.analysis import run_answers
 from labkit.analysis.summaries import paired_changes
-from labkit.experiments import catalogue
 from labkit.experiments.cpu_budget import figures, findings
 from labkit.experiments.cpu_budget.summary import build_summary_chart, summarize_run
 from labkit.results.store import Run
@@ -75,9 +75,9 @@ def test_summary_heading_names_its_workload_when_there_are_several(make_run: Mak
 
 def test_attached_servers_are_not_compared_with_the_reference_report(make_run: MakeRun) -> None:
     run = as_if_asked(make_run(rounds=4, workloads=("get-user",)), "cpu-budget")
-    assert "2023" in str(catalogue.verdicts(run))
+    assert "2023" in str(run_answers.verdicts(run))
     run.update(provider="attach")
-    assert "2023" not in str(catalogue.verdicts(run))
+    assert "2023" not in str(run_answers.verdicts(run))
 
 
 def test_nothing_is_compared_without_the_primary_only_arm(make_run: MakeRun) -> None:

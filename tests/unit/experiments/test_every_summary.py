@@ -13,6 +13,7 @@ from fixtures.synthetic_runs import as_if_asked, sample_of, shared_run, shares_s
 
 from generate.sample_rows import build_sample_row
 from labkit._internal import paths
+from labkit.analysis import run_answers
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.analysis.summaries import plain_text
 from labkit.cli.sample_rows import find_sample_row
@@ -34,9 +35,9 @@ FORMATTING_ERRORS = re.compile(
 
 def checked(run: Run) -> Answer:
     """Return the run's summary after checking its length, its formatting, and that CIs support its claims."""
-    answer, picture = run.answer, catalogue.build_answer_chart(run)
+    answer, picture = run.answer, run_answers.build_answer_chart(run)
     assert not FORMATTING_ERRORS.findall(
-        f"{catalogue.verdicts(run)} {plain_text.render_summary(answer)} {picture.html() if picture else ''}"
+        f"{run_answers.verdicts(run)} {plain_text.render_summary(answer)} {picture.html() if picture else ''}"
     )
     assert len(answer.short) <= MAX_SHORT_LENGTH
     assert len(answer.rows) <= 6
@@ -83,7 +84,7 @@ def test_every_sample_has_a_valid_summary_with_working_section_links(path: Path)
     assert "<figure" in shown["text/html"]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(kind.findings, "find_validity_problems", lambda _: ["nothing was right"])
-        said = catalogue.verdicts(run)
+        said = run_answers.verdicts(run)
     assert (said[0], str(said).count("nothing was right")) == ("Not valid: nothing was right.", 1)
 
 
@@ -122,9 +123,9 @@ def test_interrupted_run_is_marked_invalid_and_still_summarized(tmp_path: Path, 
             catalogue.get_experiment(experiment).findings.tabulate_results(cut).to_string()
         )
         assert "Not valid" in cut._repr_mimebundle_()["text/html"]
-    assert catalogue.build_summary(cut).valid is False
+    assert run_answers.build_summary(cut).valid is False
     with pytest.raises(RunUnreadable, match="no finished block"):
-        catalogue.build_answer(RunStore(tmp_path).create(experiment, dict(whole.parameters)))
+        run_answers.build_answer(RunStore(tmp_path).create(experiment, dict(whole.parameters)))
 
 
 @shares_samples

@@ -12,7 +12,7 @@ import pytest
 from fixtures.command_line import invoke
 
 from labkit._internal import paths
-from labkit.experiments import catalogue
+from labkit.analysis import run_answers
 from labkit.results.store import Run, RunStore, read_run
 
 
@@ -35,7 +35,7 @@ def test_run_list_and_summary_agree_on_validity_and_cpu_interference(runs: Path,
     rows = {row["id"]: row for row in json.loads(invoke("runs", "--json").stdout)}
     keys = ("valid", "problems", "disturbed")
     for run in copies:
-        summary = catalogue.build_summary(run).as_json()
+        summary = run_answers.build_summary(run).as_json()
         assert [rows[run.id][key] for key in keys] == [summary[key] for key in keys]
     assert [rows[run.id]["valid"] for run in (*copies, interrupted)] == [False, True, True, False]
     assert [rows[run.id]["disturbed"] for run in (copies[2], interrupted)] == [True, None]

@@ -13,11 +13,11 @@ from fixtures.command_line import invoke
 from fixtures.process_state import interrupt_process_start, is_gone
 
 from labkit._internal.secret_masking import mask_secrets
+from labkit.analysis import run_kinds
 from labkit.clusters.waiting import wait_until
 from labkit.course.lessons.who_should_promote import LESSON
 from labkit.course.runtime import lesson_session
 from labkit.errors import BadInput, ClusterError
-from labkit.experiments import catalogue
 from labkit.experiments.managed_failover.parameters import ManagedFailover
 from labkit.ha.managers.fault_shell_commands import UserShellCommand
 from labkit.results.store import RunStore
@@ -53,7 +53,7 @@ def test_run_records_no_secret_and_rerun_command_omits_user_commands(tmp_path: P
     with pytest.raises(BadInput, match="not record commands"):
         ManagedFailover.build(p.as_dict())
     edited = RunStore(tmp_path).create("managed-failover", p.as_dict() | {"fault_command": "echo theirs"})
-    assert "theirs" not in catalogue.build_rerun_command(edited)
+    assert "theirs" not in run_kinds.get_run_kind(edited).build_rerun_command(edited)
 
 
 def test_invalid_commands_and_address_are_reported_at_once_without_secrets() -> None:

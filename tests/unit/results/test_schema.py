@@ -18,9 +18,10 @@ from pydantic import ValidationError
 from releases import lists
 
 from labkit._internal import paths
+from labkit._internal.names import LOAD_TEST
+from labkit.analysis import run_answers
 from labkit.errors import RunUnreadable
 from labkit.experiments import catalogue
-from labkit.experiments.experiment_declaration import RUN_KINDS
 from labkit.experiments.quorum_commit import findings as quorum_commit
 from labkit.results import event_types
 from labkit.results.schema import (
@@ -169,7 +170,7 @@ def test_missing_or_mistyped_parameter_is_reported_with_its_file(
     recorded = sample_of("quorum-commit")
     run = RunStore(tmp_path).create("quorum-commit", asked)
     run.update(blocks=recorded.blocks, demonstrations=recorded.record.demonstrations)
-    for read in (catalogue.build_answer, quorum_commit.tabulate_commits_with_stopped_replicas):
+    for read in (run_answers.build_answer, quorum_commit.tabulate_commits_with_stopped_replicas):
         with pytest.raises(RunUnreadable) as caught:
             read(run)
         assert str(run.path / "run.json") in str(caught.value)
@@ -274,7 +275,7 @@ def test_blocks_are_not_revalidated_on_append_or_read(run: Run) -> None:
 
 
 def test_every_experiment_has_a_block_type() -> None:
-    assert BLOCK_CLASSES.keys() == {*catalogue.EXPERIMENTS, *RUN_KINDS}
+    assert BLOCK_CLASSES.keys() == {*catalogue.EXPERIMENTS, *catalogue.RUN_KINDS, LOAD_TEST}
 
 
 def fields(kind: type[StoredModel]) -> set[str]:

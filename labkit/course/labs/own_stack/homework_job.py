@@ -12,6 +12,7 @@ from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.progress import print_notice, wait_for_enter
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.charts.notebook_output import CellOutput, display_outputs
+from labkit.analysis.notebook_figures import SERIES_NAMES
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.system import containerization, external_commands
@@ -34,7 +35,7 @@ from labkit.kit.backend.backend import Backend
 from labkit.kit.backend.discovery import backend_ports
 from labkit.kit.backend.discovery.backend_api import mask_text
 from labkit.kit.http_api import ApiRequest
-from labkit.kit.measuring.notebook_runs import LABELS_WITHOUT_VERDICT, SERIES_NAMES, record_after_cell
+from labkit.kit.measuring.notebook_runs import LABELS_WITHOUT_VERDICT, record_after_cell
 from labkit.results.store import Run
 
 _EXAMPLE_MOVE = "READ_FROM=replicas docker compose up --detach --no-deps backend"

@@ -6,8 +6,10 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any
 
+from labkit._internal.names import FailIf
 from labkit._internal.progress import is_interactive_notebook, print_notice
 from labkit._internal.remedies import make_text_remedy
+from labkit.analysis import run_answers
 from labkit.clusters import topology
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -19,11 +21,9 @@ from labkit.course.labs.own_stack.loss_report import find_leading_audit
 from labkit.course.labs.own_stack.read_comparison import compare_reads
 from labkit.course.labs.own_stack.step_runs import KILL_MODES, Reads, RunsByName, get_primary_name, get_start
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError, RunNotFound
-from labkit.experiments import catalogue
 from labkit.kit.backend import failed_requests, waiting
 from labkit.kit.backend.discovery.trial_commits import TrialCommits
 from labkit.kit.http_api import ApiRequest
-from labkit.kit.parameters.base import FailIf
 from labkit.results.store import Run
 
 _STORED_RESULTS = (
@@ -54,7 +54,7 @@ def check_loads(runs: Reads, fail_if: FailIf, *, allow_overload: bool) -> None:
     if is_interactive_notebook() and not allow_overload and (overload := failed_requests.find_overload(compared)):
         raise overload.to_error("the lab stops before the kill, because ")
     for run in compared.values():
-        catalogue.verdicts(run, fail_if)
+        run_answers.verdicts(run, fail_if)
 
 
 def explain_finished(stack: Cluster, mode: str, runs: Reads, kills: RunsByName, p: Mapping[str, Any]) -> str:

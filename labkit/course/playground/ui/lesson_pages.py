@@ -55,6 +55,7 @@ class LessonPageCache:
 
 def _render_report(notebook: str) -> str:
     """Render the report of the lesson's sample run. Return an empty string if the lesson has none."""
+    from labkit.analysis.report import run_report
     from labkit.experiments import catalogue
     from labkit.results.layout import RECORD
     from labkit.results.store import read_run
@@ -64,7 +65,7 @@ def _render_report(notebook: str) -> str:
     if not records:
         return ""
     with interrupts.raise_on_sigterm(), tempfile.TemporaryDirectory() as folder:
-        page = catalogue.render_report_to(read_run(records[0].parent), Path(folder) / "lesson.html")
+        page = run_report.render_report_to(read_run(records[0].parent), Path(folder) / "lesson.html")
         text = page.read_text(encoding="utf-8")
     note = f"This is a recorded run. To do the lesson yourself, run <code>labkit lab</code> and open {notebook}."
     return text.replace("<main>", f"<main><p><b>{note}</b></p>", 1)

@@ -4,7 +4,7 @@ import pytest
 
 import labkit
 from labkit._internal import paths
-from labkit.experiments.notebook_figures import build_figure_records
+from labkit.analysis.notebook_figures import build_figure_records
 from labkit.results import layout
 
 SAMPLES = {folder.parent.name: folder for folder in layout.list_runs(paths.sample_runs_folder())}

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pandas as pd
 
 from labkit._internal import paths
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis import frames
+from labkit.analysis import frames, run_answers, run_kinds
 from labkit.analysis.formatting import SentenceList, describe_validity_problems
 from labkit.analysis.frames import (
     block_timeline,
@@ -23,9 +23,10 @@ from labkit.analysis.frames import (
 )
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.request_stats import tabulate_sweep_steps
+from labkit.analysis.notebook_figures import build_run_metadata
+from labkit.analysis.report import run_report
 from labkit.analysis.summaries.audit_summary import add_audit_result, select_decisive_audits
 from labkit.errors import LabkitError, RunDamaged, RunUnreadable
-from labkit.experiments import catalogue, notebook_results
 from labkit.results import layout, stored_audits
 from labkit.results.checkers import completeness
 from labkit.results.schema import BuiltinFailoverBlock, LoadBlock, ManagedFailoverBlock
@@ -33,22 +34,19 @@ from labkit.results.schema.answer import Answer, list_setup_lines
 from labkit.results.schema.base import TruthyVerdictString
 from labkit.results.store import SAMPLE_PHRASE, Run
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
 _HEADLINE_COLUMNS = ["workload", "arm", "requests_per_s", "p99_ms"]
 
 
 def build_answer(run: Run) -> Answer:
     """Return the run's summary. If no block finished or a required table is missing, the summary explains that."""
     try:
-        return catalogue.build_answer(run)
+        return run_answers.build_answer(run)
     except RunDamaged:
         raise
     except RunUnreadable as error:
         conclusion = "Nothing was measured." if completeness.make_no_results_error(run) else "The result is unknown."
         answer = Answer(
-            question=catalogue.get_run_kind(run).question,
+            question=run_kinds.get_run_kind(run).question,
             says="The run is still running." if run.state == "running" else conclusion,
             short="no answer",
             problems=tuple(completeness.find_missing_or_damaged_data(run)) or (error.reason,),
@@ -58,7 +56,7 @@ def build_answer(run: Run) -> Answer:
 
 def build_notebook_record(run: Run) -> dict[str, Any]:
     """Return the results that a notebook stores for `labkit.collect`. Raises RunDamaged."""
-    return notebook_results.build_run_metadata(run, build_answer(run), catalogue.find_changed_parameters(run))
+    return build_run_metadata(run, build_answer(run))
 
 
 def explain_failure(run: Run) -> str | None:
@@ -121,12 +119,12 @@ def write_report(run: Run, path: str | Path | None) -> Path:
     A run inside the installed package counts as read-only.
     """
     if path is not None:
-        return catalogue.render_report_to(run, Path(path).expanduser())
+        return run_report.render_report_to(run, Path(path).expanduser())
     derived = run.path / layout.DERIVED
     installed = run.path.resolve().is_relative_to(paths.PACKAGE)
     if installed or not os.access(derived if derived.exists() else run.path, os.W_OK):
-        return catalogue.render_report_to(run, paths.data_folder() / "reports" / f"{run.id}{layout.PAGE_SUFFIX}")
-    return catalogue.report(run)
+        return run_report.render_report_to(run, paths.data_folder() / "reports" / f"{run.id}{layout.PAGE_SUFFIX}")
+    return run_report.report(run)
 
 
 def tabulate_main_results(run: Run) -> pd.DataFrame:
@@ -162,7 +160,7 @@ def _failed_only_by_losing_rows(run: Run) -> bool:
 
 def _build_experiment_headline(run: Run) -> pd.DataFrame:
     return _compute_figures_or_block_medians(
-        run, lambda run: catalogue.get_run_kind(run).findings.tabulate_main_metrics(run)
+        run, lambda run: run_kinds.get_run_kind(run).findings.tabulate_main_metrics(run)
     )
 
 
@@ -237,21 +235,6 @@ def tabulate_samples(run: Run, name: str) -> pd.DataFrame:
     if failures := query_samples.read_query_samples(run)[name].describe_failures():
         warnings.warn(f"{run.id}: {name}: {failures}", stacklevel=3)
     return frame
-
-
-def plot(run: Run, metrics: str | Sequence[str] | None, options: Mapping[str, Any]) -> Figure:
-    """Plot the given metrics over time, with the arms side by side."""
-    from labkit.analysis.plots import over_time  # loads matplotlib
-
-    return over_time.side_by_side(run, metrics, **options)
-
-
-def build_mime_bundle(run: Run) -> dict[str, Any]:
-    return catalogue.build_mime_bundle(run)
-
-
-def display(run: Run, bundle: Mapping[str, Any]) -> None:
-    catalogue.display_run(run, bundle)
 
 
 def _warn_if_empty(run: Run, frame: pd.DataFrame) -> None:

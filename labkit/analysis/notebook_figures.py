@@ -14,11 +14,13 @@ from labkit._internal.number_formatting import finite_or_none, format_quantity
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames import block_timeline, compared_loads, resources, search_hit_ratio
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.report import run_summary
 from labkit.analysis.report.side_by_side_table import ERRORS, RESOURCE_METRICS
+from labkit.analysis.run_kinds import get_run_kind
+from labkit.analysis.statistics.load_conditions import CHECKSUM, compute_script_checksum
 from labkit.analysis.summaries import measures
 from labkit.analysis.summaries.paired_changes import METRIC_LABELS_AND_DIRECTIONS
 from labkit.errors import RunUnreadable
-from labkit.kit.measuring.notebook_runs import SERIES_NAMES
 from labkit.results import stored_audits
 from labkit.results.schema.answer import Answer, KeyFigure
 from labkit.results.store import Run
@@ -27,6 +29,8 @@ TEXT_COLUMNS = ("label", "measure", "unit", "of", "against")
 NUMBER_COLUMNS = ("value", "low", "high", "before", "change", "change_low", "change_high")
 STEP_COLUMN = "vus_of_run"
 """The column that holds the number of users at a step of a concurrency sweep."""
+SERIES_NAMES: dict[str, str] = {}
+"""The names to use in the column `series` for those run labels that differ between the jobs of a sweep."""
 _MEASURES_OF_TABLE = {
     **{column: measure for column, (measure, _) in METRIC_LABELS_AND_DIRECTIONS.items()},
     "read_p50_ms": measures.P50,
@@ -35,6 +39,22 @@ _MEASURES_OF_TABLE = {
     "rto_p50_ms": measures.FAILOVER_OUTAGE,
     "losing": "trials with loss",
 }
+
+
+def build_run_metadata(run: Run, answer: Answer) -> dict[str, Any]:
+    """Return the JSON that a notebook stores for a run. Its key `changed` names non-default parameters."""
+    checksum = compute_script_checksum(run)
+    return {
+        "run": run.id,
+        "experiment": run.experiment,
+        "valid": not answer.problems,
+        "problems": list(answer.problems),
+        "disturbed": run_summary.had_cpu_interference(run),
+        "parameters": run.parameters | ({CHECKSUM: checksum} if checksum else {}),
+        "changed": list(get_run_kind(run).find_changed_parameters(run)),
+        "figures": build_figure_records(run, answer),
+        "resources": build_resource_records(run),
+    }
 
 
 def build_figure_records(run: Run, answer: Answer) -> list[dict[str, Any]]:
