@@ -1,8 +1,7 @@
-"""Displays query plans, log entries and tables of sentences without truncating their text."""
+"""The DataFrame for query plans, log entries and tables of results, which displays its text without truncating it."""
 
 from __future__ import annotations
 
-import functools
 import re
 
 import pandas as pd
@@ -10,7 +9,8 @@ import pandas as pd
 from labkit._internal.error_text import escape_control_characters
 
 PLAN_COLUMN = "QUERY PLAN"
-_FULL_TEXT_ATTR = "labkit_full_text"
+_MESSAGE_COLUMN = "message"
+_IS_LOG_ATTR = "labkit_is_log"
 # pandas strips indentation and escapes newlines, so these Unicode noncharacters replace them while it renders.
 _INDENT, _NEWLINE = "\ufdd0", "\ufdd1"
 
@@ -18,17 +18,21 @@ _INDENT, _NEWLINE = "\ufdd0", "\ufdd1"
 class FullTextFrame(pd.DataFrame):
     """A DataFrame that shows its cells in full, with their indentation; pandas truncates text after 50 characters.
 
-    pandas' option `display.max_rows` applies, except to a query plan.
+    It shows every row too, unless it is a log: then pandas' option `display.max_rows` applies.
     """
 
     @property
     def _constructor(self) -> type[pd.DataFrame]:
         return type(self)
 
+    def _is_log(self) -> bool:
+        """Recognize a log by either of two marks: `merge` drops `attrs`, and a selection may drop the messages."""
+        return _IS_LOG_ATTR in self.attrs or _MESSAGE_COLUMN in list(self.columns)
+
     def _select_shown_rows(self) -> tuple[pd.DataFrame, int | None, str]:
         """Return the rows to render, the `max_rows` to render them with, and the size of a truncated frame."""
         limit = pd.get_option("display.max_rows")
-        if not limit or len(self) <= limit or PLAN_COLUMN in list(self.columns):
+        if not self._is_log() or not limit or len(self) <= limit:
             return pd.DataFrame(self), None, ""
         limit = min(limit, pd.get_option("display.min_rows") or limit)
         ends = pd.DataFrame(self).iloc[[*range(limit), *range(-limit, 0)]]
@@ -49,7 +53,7 @@ class FullTextFrame(pd.DataFrame):
 
     def _find_text_column(self) -> str | None:
         """Return the name of the column that holds a plan or log messages."""
-        return next((name for name in (PLAN_COLUMN, "message") if list(self.columns).count(name) == 1), None)
+        return next((name for name in (PLAN_COLUMN, _MESSAGE_COLUMN) if list(self.columns).count(name) == 1), None)
 
     def __repr__(self) -> str:
         rows, max_rows, size = self._select_shown_rows()
@@ -60,27 +64,11 @@ class FullTextFrame(pd.DataFrame):
         return f"{text}\n\n{size}" if size else text
 
 
-def mark_as_full_text(frame: pd.DataFrame) -> pd.DataFrame:
-    """Make a plain DataFrame, and those derived from it, display as a FullTextFrame does. Return the frame.
-
-    Logs and plans cannot be of a subclass: `assert_frame_equal` compares classes, and a pickle would need labkit.
-    """
-    _wrap_display_method("__repr__")
-    _wrap_display_method("_repr_html_")
-    frame.attrs[_FULL_TEXT_ATTR] = True
+def build_log_frame(entries: pd.DataFrame) -> FullTextFrame:
+    """Return log entries as a FullTextFrame that shows only the first and last rows of a long log."""
+    frame = FullTextFrame(entries)
+    frame.attrs[_IS_LOG_ATTR] = True
     return frame
-
-
-@functools.cache
-def _wrap_display_method(name: str) -> None:
-    """Wrap a method of DataFrame once, as pandas has no display options per frame. Unmarked frames are unaffected."""
-    original = getattr(pd.DataFrame, name)
-
-    @functools.wraps(original)
-    def display(frame: pd.DataFrame) -> object:
-        return getattr(FullTextFrame(frame), name)() if frame.attrs.get(_FULL_TEXT_ATTR) else original(frame)
-
-    setattr(pd.DataFrame, name, display)
 
 
 def _mark_whitespace(value: object) -> object:

@@ -7,9 +7,8 @@ import textwrap
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-import pandas as pd
-
 from labkit._internal import names
+from labkit._internal.full_text_frame import FullTextFrame
 from labkit._internal.number_formatting import format_change_interval, format_value_interval
 from labkit.results.schema.answer import KeyFigure
 
@@ -23,18 +22,7 @@ SMALL_FONT_PT, MIN_FONT_PX = 9.5, 9
 """The smallest font in a plot (in points), and how small (in pixels) that font may get when a report scales it down."""
 
 
-class UntruncatedTable(pd.DataFrame):
-    """A DataFrame whose HTML shows every cell in full; by default pandas truncates text after 50 characters."""
-
-    @property
-    def _constructor(self) -> type[pd.DataFrame]:
-        return type(self)
-
-    def _repr_html_(self) -> str:
-        return str(self.to_html())
-
-
-class TextTable(UntruncatedTable):
+class TextTable(FullTextFrame):
     """A table of text rather than numbers, which reports align to the left."""
 
     _classes = "words"

@@ -13,7 +13,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
 from labkit._internal.error_text import escape_control_characters
-from labkit._internal.full_text_frame import PLAN_COLUMN, mark_as_full_text
+from labkit._internal.full_text_frame import PLAN_COLUMN, FullTextFrame
 from labkit.clusters import query_text, query_values, tablespaces
 from labkit.clusters.lsn_column import LsnArray
 from labkit.clusters.query_text import Statement
@@ -137,7 +137,7 @@ def _build_frame(description: list[psycopg.Column], rows: list[tuple[Any, ...]])
     frame = pd.DataFrame(dict(enumerate(columns)), index=pd.RangeIndex(len(rows)))
     frame = frame.set_axis([column.name for column in description], axis="columns")  # named last: names may repeat
     # Only a plan is shown in full, because other results may have huge cells.
-    return mark_as_full_text(frame) if list(frame.columns) == [PLAN_COLUMN] else frame
+    return FullTextFrame(frame) if list(frame.columns) == [PLAN_COLUMN] else frame
 
 
 def _build_column(column: psycopg.Column, values: list[Any]) -> pd.Series[Any]:

@@ -6,13 +6,13 @@ import math
 
 import pandas as pd
 
+from labkit._internal.full_text_frame import FullTextFrame
 from labkit._internal.names import API
 from labkit._internal.number_formatting import format_measurement
 from labkit.analysis import frames
 from labkit.analysis.formatting import (
     NotebookOnlyPlaceholder,
     TextTable,
-    UntruncatedTable,
     arm_label,
     build_placeholder_table,
 )
@@ -46,10 +46,10 @@ def tabulate_results(run: Run) -> pd.DataFrame:
             label: values.map("{:,}".format if values.dtype.kind == "i" else format_measurement)
             for label, values in figures.items()
         }
-        return UntruncatedTable(pd.DataFrame(texts).rename_axis(None))
+        return FullTextFrame(pd.DataFrame(texts).rename_axis(None))
     frame = tables.headline(run, compact=True)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
-    return UntruncatedTable(frame.rename_axis(columns="targets: all requests"))
+    return FullTextFrame(frame.rename_axis(columns="targets: all requests"))
 
 
 def tabulate_audits(run: Run) -> pd.DataFrame:
@@ -75,7 +75,7 @@ def tabulate_cluster_operations(run: Run) -> pd.DataFrame:
     """Tabulate the cluster operations, such as a kill or a promotion, that happened during the load."""
     if (faults := frames.faults(run)).empty:
         return NotebookOnlyPlaceholder(build_placeholder_table("operations", "none during the load"))
-    return UntruncatedTable(
+    return FullTextFrame(
         {"operation": faults["what"].to_numpy()},
         index=pd.Index(faults["second"].map(format_measurement), name="second"),
     )

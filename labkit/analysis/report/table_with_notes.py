@@ -8,9 +8,9 @@ from typing import Any
 import pandas as pd
 from markupsafe import Markup
 
+from labkit._internal.full_text_frame import FullTextFrame
 from labkit._internal.markdown_text import escape_markdown
 from labkit.analysis.charts.markup import tag
-from labkit.analysis.formatting import UntruncatedTable
 from labkit.analysis.summaries.html import render_inline_code
 
 _LEFT, _RIGHT = "text-align: left", "text-align: right"
@@ -33,7 +33,7 @@ _LATEX_LINE_CHARS = {"small": 90, "footnotesize": 100, "scriptsize": 110, "tiny"
 _LATEX_GAP_CHARS = 3
 
 
-class TableWithNotes(UntruncatedTable):
+class TableWithNotes(FullTextFrame):
     """A table that is displayed in one part per workload, followed by `attrs["notes"]`.
 
     `attrs["warning_keys"]` maps each note that is a run's warning or limit to its key, and `attrs["warning_runs"]` to
@@ -43,7 +43,7 @@ class TableWithNotes(UntruncatedTable):
 
     @property
     def _constructor(self) -> type[pd.DataFrame]:
-        return UntruncatedTable  # A derived frame may have any index.
+        return FullTextFrame  # A derived frame may have any index.
 
     def __repr__(self) -> str:
         return "\n".join([self.to_string(), "", *self.attrs["notes"]]).rstrip()

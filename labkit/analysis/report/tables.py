@@ -10,6 +10,7 @@ from typing import Any
 
 import pandas as pd
 
+from labkit._internal.full_text_frame import FullTextFrame
 from labkit._internal.number_formatting import (
     MIB,
     UNKNOWN,
@@ -24,7 +25,6 @@ from labkit.analysis import frames
 from labkit.analysis.formatting import (
     NotebookOnlyPlaceholder,
     TextTable,
-    UntruncatedTable,
     arm_label,
     build_placeholder_table,
 )
@@ -118,7 +118,7 @@ def headline(run: Run, arms: Collection[str] = (), *, compact: bool = False) -> 
     if not compact:
         table = table.rename(columns={"compared": "typical round"})
     original_last = sorted(table.columns, key=lambda name: str(name).startswith("original"))
-    return UntruncatedTable(table[original_last].rename_axis(columns="arms: all requests"))
+    return FullTextFrame(table[original_last].rename_axis(columns="arms: all requests"))
 
 
 def _filter_arms(frame: pd.DataFrame, arms: Collection[str]) -> pd.DataFrame:
@@ -177,7 +177,7 @@ def turns(run: Run) -> pd.DataFrame:
     }
     if not rows:
         return NotebookOnlyPlaceholder(build_placeholder_table("turns", "the arms were not interleaved"))
-    return UntruncatedTable(pd.DataFrame.from_dict(rows, orient="index"))
+    return FullTextFrame(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def comparisons(run: Run) -> pd.DataFrame:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pandas as pd
 
+from labkit._internal.full_text_frame import FullTextFrame
 from labkit._internal.number_formatting import format_measurement
 from labkit.analysis import frames
-from labkit.analysis.formatting import UntruncatedTable
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.results.schema import ImportedBlock
@@ -41,7 +41,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     frame = frame.drop(index=_list_unrecorded_columns(run), level=1, errors="ignore")
     if list_unpaired_variants(run):
         frame = frame.rename(columns={"paired difference": "unpaired difference"})
-    return UntruncatedTable(frame.rename_axis(columns="sides: all requests"))
+    return FullTextFrame(frame.rename_axis(columns="sides: all requests"))
 
 
 def _list_unrecorded_columns(run: Run) -> list[str]:
@@ -56,4 +56,4 @@ def tabulate_rounds(run: Run) -> pd.DataFrame:
     columns = {"seconds": frame["measured_s"].map(format_measurement), **tables.figures(frame, *shown)}
     if any(block.files for block in list_imported_blocks(run)):
         columns["files"] = pd.Series([", ".join(block.files) for block in list_imported_blocks(run)])
-    return UntruncatedTable(tables.by_arm(frame, columns, "number"))
+    return FullTextFrame(tables.by_arm(frame, columns, "number"))

@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit._internal.full_text_frame import FullTextFrame
 from labkit._internal.number_formatting import format_measurement
 from labkit.analysis import frames
-from labkit.analysis.formatting import UntruncatedTable
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
 from labkit.analysis.frames.request_stats import compute_request_stats
@@ -49,7 +49,7 @@ def tabulate_main_metrics(run: Run) -> pd.DataFrame:
 def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate every trial of the search, in order."""
     trials = blocks(run)
-    return UntruncatedTable(
+    return FullTextFrame(
         {
             "trial": range(1, len(trials) + 1),
             "phase": trials["phase"],

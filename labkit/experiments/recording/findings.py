@@ -5,8 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
+from labkit._internal.full_text_frame import FullTextFrame
 from labkit.analysis import frames
-from labkit.analysis.formatting import NotebookOnlyPlaceholder, UntruncatedTable, build_placeholder_table
+from labkit.analysis.formatting import NotebookOnlyPlaceholder, build_placeholder_table
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.request_stats import tabulate_by_request_name
 from labkit.analysis.frames.utilisation_and_validity import validity_problems
@@ -32,7 +33,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     frame = tabulate_main_metrics(run).set_index("workload").rename_axis("label")
     counts = {name: frame[name].map("{:,.0f}".format, na_action="ignore") for name in ("requests", "errors")}
     figures = tables.figures(frame, "requests_per_s", "mean_ms", "p50_ms", "p90_ms", "p95_ms", "p99_ms", "max_ms")
-    return UntruncatedTable(figures | counts).dropna(axis="columns", how="all")
+    return FullTextFrame(figures | counts).dropna(axis="columns", how="all")
 
 
 def find_validity_problems(run: Run) -> list[str]:

@@ -6,10 +6,11 @@ from typing import Any
 
 import pandas as pd
 
+from labkit._internal.full_text_frame import FullTextFrame
 from labkit._internal.names import multiprocess_arm_name
 from labkit._internal.number_formatting import format_measurement
 from labkit.analysis import frames
-from labkit.analysis.formatting import UntruncatedTable, arm_label, build_placeholder_table
+from labkit.analysis.formatting import arm_label, build_placeholder_table
 from labkit.analysis.frames import http_service, search_hit_ratio
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.report import tables
@@ -43,7 +44,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
                 arm_label(PRIMARY): format_measurement(change.baseline),
                 arm_label(REPLICAS): format_measurement(change.other),
             } | {column: cells.pop(column) for column in ("paired difference", "95 % interval")}
-    return UntruncatedTable(pd.DataFrame.from_dict(rows, orient="index").reindex(columns=table.columns).fillna(""))
+    return FullTextFrame(pd.DataFrame.from_dict(rows, orient="index").reindex(columns=table.columns).fillna(""))
 
 
 def filter_service_arms(frame: pd.DataFrame) -> pd.DataFrame:

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from psycopg.types.json import Jsonb
 
 import labkit
-from labkit._internal.full_text_frame import FullTextFrame
+from labkit._internal.full_text_frame import FullTextFrame, build_log_frame
 from labkit.clusters.bulk_insert import insert_frame
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, LabkitError
@@ -219,7 +219,9 @@ def test_plans_and_log_entries_are_shown_in_full(node):
     with pytest.raises(ClusterError):
         node.sql(f"SELECT 1 / 0,\n    '{'long ' * 30}'")
     assert len(plan) > pd.get_option("display.max_rows")
-    for frame in (plan, node.log("division by zero")[["level", "message"]]):
+    log = node.log("division by zero")
+    filtered_plan = plan[plan["QUERY PLAN"].str.contains("Filter")]
+    for frame in (plan, filtered_plan, log[log.level == "ERROR"][["level", "message"]]):
         lines = "\n".join(frame.iloc[:, -1]).expandtabs().splitlines()
         header, *printed = repr(frame).splitlines()
         assert [line[header.index(frame.columns[-1]) :] for line in printed] == lines
@@ -227,21 +229,24 @@ def test_plans_and_log_entries_are_shown_in_full(node):
         assert "\n".join(cell.get_text("\n") for cell in cells).replace("\xa0", " ").splitlines() == lines
 
 
-def test_plans_and_logs_are_plain_frames_and_other_frames_stay_truncated(node):
-    plan = node.sql("EXPLAIN (COSTS OFF) SELECT 1")
-    pd.testing.assert_frame_equal(pd.DataFrame({"QUERY PLAN": ["Result"]}), plan)
-    assert type(plan) is type(node.log()) is pd.DataFrame
+def test_other_query_results_stay_truncated(node):
     other = node.sql("SELECT repeat('x', 200) AS message")
     assert "x" * 200 not in repr(other) + other._repr_html_()
 
 
 @pytest.mark.parametrize("columns", ["i::text AS message", "i, i, '0/1'::pg_lsn, ARRAY[i], nullif(i, 1)::text"])
-def test_long_result_shows_only_its_first_and_last_rows(node, columns):
-    frame = FullTextFrame(node.sql(f"SELECT {columns} FROM generate_series(1, 1000) i"))
+def test_long_log_shows_only_its_first_and_last_rows(node, columns):
+    frame = build_log_frame(node.sql(f"SELECT {columns} FROM generate_series(1, 1000) i"))[1:-1]
     for shown in (repr(frame), frame._repr_html_()):
-        assert "998" in shown
-        assert "1000 rows" in shown
+        assert "997" in shown
+        assert "998 rows" in shown
         assert "500" not in shown
+
+
+def test_long_table_of_results_shows_every_row():
+    table = FullTextFrame({"requests": range(1000)})
+    assert "500" in repr(table)
+    assert "500" in table._repr_html_()
 
 
 @pytest.fixture(params=["MDY", "DMY", "YMD"])

@@ -13,8 +13,9 @@ from fixtures.synthetic_runs import MakeRun, edit
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
 from labkit import plots
+from labkit._internal.full_text_frame import FullTextFrame
 from labkit.analysis import run_answers
-from labkit.analysis.formatting import TextTable, UntruncatedTable
+from labkit.analysis.formatting import TextTable
 from labkit.analysis.plots import style
 from labkit.analysis.report import html_embedding, report, tables
 from labkit.analysis.report.page import ReportFrontMatter
@@ -91,7 +92,7 @@ def test_table_width_is_estimated_and_sentence_cells_are_marked() -> None:
     narrow = pd.DataFrame({"p50, ms": ["0.2", "0.3"]}, index=["primary alone", "replicas"])
     wide = pd.DataFrame({f"figure {n}, ms": ["12,345"] for n in range(6)}, index=["primary alone"])
     reason = "p99 126 ms, 4,078 dropped, answers did not keep up with the offered rate"
-    trials = UntruncatedTable({"p99, ms": ["126"], "interval": ["+131.7 % (−14.6 … +528.6 %)"], "because of": [reason]})
+    trials = FullTextFrame({"p99, ms": ["126"], "interval": ["+131.7 % (−14.6 … +528.6 %)"], "because of": [reason]})
     assert html_embedding.min_table_width(narrow.to_html()) < 370 < html_embedding.min_table_width(wide.to_html()) < 920
     assert html_embedding.min_table_width(pd.concat([wide] * 3, axis=1).to_html()) > 920
     long_names = narrow.set_axis(["the primary alone with more connections"] * 2)

@@ -15,7 +15,7 @@ from bs4 import BeautifulSoup
 from fixtures.hand_ins import compare_hand_in, render_hand_in, render_on_github, run_hand_in
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
-from labkit._internal.full_text_frame import mark_as_full_text
+from labkit._internal.full_text_frame import FullTextFrame
 from labkit.course import outline
 
 
@@ -154,8 +154,8 @@ def test_refuses_unexecuted_failed_and_invalid_notebooks(export, tmp_path):
 
 def test_plans_and_log_entries_keep_their_lines_and_indentation(export):
     plan = [f"{' ' * depth}->  Filter: (a || $1 < '{'x' * 60}')" for depth in range(70)]
-    log = mark_as_full_text(pd.DataFrame({"level": ["ERROR"], "message": [f"{'y' * 80}\n  DETAIL: z"]}))
-    text = export(code(shown(mark_as_full_text(pd.DataFrame({"QUERY PLAN": plan}))), shown(log))).read_text()
+    log = FullTextFrame(pd.DataFrame({"level": ["ERROR"], "message": [f"{'y' * 80}\n  DETAIL: z"]}))
+    text = export(code(shown(FullTextFrame(pd.DataFrame({"QUERY PLAN": plan}))), shown(log))).read_text()
     assert "\n".join(["```text", *plan, "```"]) in text
     assert f"| ERROR | {'y' * 80}<br>&nbsp;&nbsp;DETAIL: z |" in text
 
