@@ -14,16 +14,12 @@
 Names are loaded on first use, so that a load generator's process does not import the plotting libraries.
 """
 
-from labkit._internal import (
-    missing_packages as missing_packages,  # imported first: it adds install hints to later import errors
-)
-
-# isort: split
 import lazy_loader
 
 from labkit._internal import frozen_time as _frozen_time
+from labkit._internal import missing_packages as _missing_packages
 
-__getattr__, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
+_load_name, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
 
 _SHOWN = (
     *("up", "seed", "load_test", "background_load", "audit", "plots", "down", "cluster", "Cluster", "Node", "Run"),
@@ -35,6 +31,12 @@ _SHOWN = (
     *("LabkitError", "BadInput", "ClusterError", "WaitTimeout", "Refused", "Declined", "ProviderUnavailable"),
     *("LoadError", "RunError", "RunInvalid", "RunNotFound", "RunUnreadable", "RunDamaged"),
 )
+
+
+def __getattr__(name: str) -> object:
+    """Import a public name on first use."""
+    with _missing_packages.explain_import_errors_on_windows():
+        return _load_name(name)
 
 
 def __dir__() -> list[str]:

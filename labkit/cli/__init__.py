@@ -70,6 +70,9 @@ class _RootGroup(click.Group):
         except LabkitError as error:
             click.echo(f"Error: {error_text.format_error(error)}", err=True)
             ctx.exit(error.exit_code)
+        except ModuleNotFoundError as error:
+            click.echo(f"Error: {error_text.format_missing_module(error)}", err=True)
+            ctx.exit(2)
         except psutil.AccessDenied as error:
             click.echo(f"Error: process {error.pid} belongs to another user; run labkit as that user", err=True)
             ctx.exit(2)

@@ -8,6 +8,7 @@ import os
 from collections.abc import Sequence
 from concurrent.futures import Executor
 
+from labkit._internal import missing_packages
 from labkit.analysis import run_answers
 from labkit.analysis.thresholds import parser
 from labkit.errors import BadInput
@@ -71,6 +72,7 @@ def run(
 
 def _execute_experiment(parameters: ServerParameters, executor: Executor | None) -> Run:
     experiment = catalogue.get_experiment(parameters.experiment)
+    missing_packages.refuse_import_on_windows(experiment.package)
     module = importlib.import_module(f"{experiment.package}.runner")
     runner = getattr(module, experiment.entry_point or experiment.package.rpartition(".")[2])
     if executor is not None and "executor" not in inspect.signature(runner).parameters:

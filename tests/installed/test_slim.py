@@ -24,7 +24,8 @@ def test_slim_package_sends_a_single_request() -> None:
 
 
 def test_up_without_the_extra_fails_with_a_one_line_install_hint() -> None:
-    done = subprocess.run([sys.executable, "-c", "import labkit; labkit.up()"], capture_output=True, text=True)
+    done = subprocess.run([Path(sys.executable).with_name("labkit"), "up"], capture_output=True, text=True)
+    assert done.returncode == 2
     (line,) = done.stderr.splitlines()
-    assert "postgres-labkit-slim" in line
-    assert Path(line.rpartition("See ")[2]).is_file()
+    assert "No module named" in line
+    assert Path(line.rpartition(" or see ")[2]).is_file()

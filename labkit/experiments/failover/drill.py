@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from labkit._internal import exit_hooks, interrupts
 from labkit._internal.listed_members import UserFacing
+from labkit._internal.missing_packages import refuse_import_on_windows
 from labkit._internal.progress import Progress, print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, ClusterError, LabkitError, RunError
@@ -87,6 +88,7 @@ class FailoverDrill(UserFacing):
         if parameters.run_id:
             self.run = open_recorded_run(parameters)
             return
+        refuse_import_on_windows(__name__)
         # Import these here, so that a recorded drill can be shown without psycopg.
         from labkit.clusters import connection_reuse
         from labkit.experiments.failover.trial import FailoverTrialSteps

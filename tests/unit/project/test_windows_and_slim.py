@@ -52,15 +52,14 @@ print(json.dumps(errors))
 EACH_COMMAND = """
 import json, sys
 from click.testing import CliRunner
-from labkit._internal.missing_packages import PackageMissing
 from labkit.cli import main
 
 results = {}
 for command in sys.argv[1:]:
     done = CliRunner().invoke(main, command.split())
-    if not isinstance(done.exception, SystemExit | PackageMissing | None):  # these are printed without a traceback
+    if not isinstance(done.exception, SystemExit | None):
         raise done.exception
-    results[command] = done.exception and f"{done.output} {done.exception}"
+    results[command] = done.exception and done.stderr
 print(json.dumps(results))
 """
 
@@ -83,8 +82,9 @@ def test_commands_that_need_posix_name_wsl2_on_windows(tmp_path: Path) -> None:
     assert not (tmp_path / "work").exists()
 
 
-def test_each_public_name_loads_on_windows_or_names_the_container_and_wsl2(tmp_path: Path) -> None:
-    done = run_as_on_windows(EACH_NAME, tmp_path)
+@pytest.mark.parametrize("setup", ["", "import sys; sys.modules['psycopg'] = None"], ids=["full", "slim"])
+def test_each_public_name_loads_on_windows_or_names_the_container_and_wsl2(setup: str, tmp_path: Path) -> None:
+    done = run_as_on_windows(setup + EACH_NAME, tmp_path)
     assert done.returncode == 0, done.stderr
     errors = json.loads(done.stdout)
     assert {"up", "seed", "load_test", "cluster"} <= errors.keys()
@@ -92,6 +92,12 @@ def test_each_public_name_loads_on_windows_or_names_the_container_and_wsl2(tmp_p
     (message,) = set(errors.values())
     assert "`docker compose up lab`" in message
     assert "WSL2" in message
+
+
+@pytest.mark.parametrize("call", ["playground(browser=False)", "FailoverDrill(labkit.Failover())"])
+def test_call_that_starts_servers_names_wsl2_on_windows(call: str, tmp_path: Path) -> None:
+    done = run_as_on_windows(f"import labkit; labkit.{call}", tmp_path)
+    assert NEEDS_POSIX in done.stderr.splitlines()[-1]
 
 
 def test_checkout_with_autocrlf_keeps_the_bytes_of_scripts_settings_and_runs(tmp_path: Path) -> None:
@@ -109,7 +115,7 @@ def test_checkout_with_autocrlf_keeps_the_bytes_of_scripts_settings_and_runs(tmp
 def test_windows_can_analyse_runs_but_refuses_to_run_experiments(tmp_path: Path) -> None:
     shutil.copytree(paths.sample_runs_folder() / "failover", tmp_path / "runs" / "failover")
     done = run_as_on_windows(PROGRAM, tmp_path)
-    assert done.returncode == 2, done.stderr
+    assert done.returncode == 1, done.stderr
     assert "WSL2" in done.stderr.splitlines()[-1]
     assert "\N{MINUS SIGN}" in done.stdout
 

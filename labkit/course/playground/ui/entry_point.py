@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from labkit._internal import interrupts, progress, running_demos
+from labkit._internal import interrupts, missing_packages, progress, running_demos
 from labkit.course.playground.settings import PlaygroundStartupOptions
 
 _BATCH_NOTE = "The playground appears here when this notebook is run by hand. `labkit playground` opens it too."
@@ -59,6 +59,7 @@ def playground(
         return _open_in_cell(options)
     if progress.is_unattended_notebook():
         return Playground(note=_BATCH_NOTE)
+    missing_packages.refuse_import_on_windows(__name__)
     from labkit.course.playground.ui.web_server import serve_playground
 
     with interrupts.raise_on_sigterm():
@@ -67,6 +68,7 @@ def playground(
 
 
 def _open_in_cell(options: PlaygroundStartupOptions) -> Playground:
+    missing_packages.refuse_import_on_windows(__name__)
     from labkit.course.playground.ui.widget import NotebookPlayground
 
     running_demos.stop_all_tasks("Another playground has replaced this one.")
