@@ -11,10 +11,7 @@ import hypothesis
 import pytest
 from fixtures import cheap_logins, kernel_sockets, optional_programs
 
-from labkit.cli import nbformat_import_speedup
-
-# Call this before any test imports nbformat; it makes that import 10x faster.
-nbformat_import_speedup.import_jsonschema_without_rfc3987()
+kernel_sockets.skip_iri_grammar()
 kernel_sockets.use_unix_sockets()
 
 pytest_plugins = [

@@ -11,7 +11,6 @@ from pathlib import Path
 import click
 
 from labkit._internal import interrupts
-from labkit.cli import nbformat_import_speedup
 
 _ENGINE = "labkit"
 _MAX_COLUMNS = 100
@@ -19,7 +18,7 @@ _MAX_COLUMNS = 100
 
 @click.group()
 def steps() -> None:
-    nbformat_import_speedup.import_jsonschema_without_rfc3987()  # before the steps import papermill or nbformat
+    """Run one step."""
 
 
 @steps.command("run", context_settings={"ignore_unknown_options": True})

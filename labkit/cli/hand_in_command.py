@@ -6,8 +6,6 @@ from pathlib import Path
 
 import click
 
-from labkit.cli import nbformat_import_speedup
-
 
 @click.command("hand-in")
 @click.argument("notebook", nargs=-1, required=True, type=click.Path(readable=False, path_type=Path))
@@ -33,7 +31,6 @@ def hand_in_command(
     in pictures. Anything else that is left out or masked is listed on stderr, with its cell.
     A cell tagged `raises-exception` shows its error. A file that you wrote or edited is never overwritten.
     """
-    nbformat_import_speedup.import_jsonschema_without_rfc3987()
     from labkit.course.hand_in.document import write_hand_in  # imported late, because nbformat is slow to load
 
     if output is None and len(notebook) == 1:

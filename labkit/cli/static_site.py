@@ -7,7 +7,6 @@ from pathlib import Path
 import click
 
 from labkit._internal.error_text import escape_control_characters
-from labkit.cli import nbformat_import_speedup
 from labkit.course.site.run_collection import LOCAL_MACHINE, collect_runs
 
 
@@ -23,7 +22,6 @@ def site_command(runs: tuple[str, ...], output: Path, own: str) -> None:
     RUN is a run, as for `labkit report`, or a folder of runs. For a class, give a folder that holds one folder per
     machine. The samples that come with labkit are always included, because the lessons show them.
     """
-    nbformat_import_speedup.import_jsonschema_without_rfc3987()
     # Imported late: Sphinx and nbconvert take seconds to load.
     from labkit.course.site.build import build_site
 

@@ -15,7 +15,6 @@ from psycopg.adapt import Loader
 from psycopg.pq import Format
 
 from labkit._internal.lsn import parse_lsn
-from labkit._internal.yaml_text import register_as_yaml_text
 from labkit.clusters.sql import Connection
 
 _TIME_TYPES = ("date", "time", "timetz", "timestamp", "timestamptz", "interval")
@@ -66,9 +65,6 @@ class InfiniteTime(_OrderedText):
 
     def _compare(self, other: object, compare: Callable[[Any, Any], bool]) -> bool:
         return compare(float(self), float(other) if other in ("infinity", "-infinity", math.inf, -math.inf) else 0)
-
-
-register_as_yaml_text(_OrderedText)
 
 
 class _LsnLoader(Loader):

@@ -7,7 +7,6 @@ from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 from labkit._internal.secret_masking import mask_connection_url
-from labkit._internal.yaml_text import register_as_yaml_text
 
 
 class Url(str):
@@ -57,7 +56,3 @@ class _MaskedPassword(str):
 
     def __repr__(self) -> str:
         return "'***'"
-
-
-register_as_yaml_text(Url)
-register_as_yaml_text(_MaskedPassword)

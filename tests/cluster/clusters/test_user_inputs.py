@@ -5,7 +5,6 @@ import re
 import numpy as np
 import pandas as pd
 import pytest
-import yaml
 
 import labkit
 from labkit.errors import ClusterError
@@ -101,12 +100,11 @@ def test_schema_dump_is_restored(own, suffix):
     assert node.sql("SELECT current_schema").iloc[0, 0] == "public"
 
 
-def test_lsns_accumulate_and_are_stored_as_yaml(own):
+def test_lsns_accumulate(own):
     lsns = own.primary().sql("SELECT unnest('{0/F,NULL,0/10,0/2}'::pg_lsn[]) AS lsn").lsn
     assert lsns.cummax().tolist() == ["0/F", None, "0/10", "0/10"]
     assert lsns.cummin().tolist() == ["0/F", None, "0/F", "0/2"]
     assert lsns.cummax(skipna=False).tolist() == ["0/F", None, None, None]
-    assert yaml.safe_load(yaml.safe_dump(lsns[0])) == yaml.safe_load(yaml.dump(lsns[0])) == "0/F"
 
 
 def test_changelog_line_restores_float_columns(own):

@@ -69,20 +69,3 @@ def test_importing_reports_installs_no_stub_modules() -> None:
     script = "import sys; before = set(sys.modules); import labkit.analysis.report\n"
     script += "print([name for name in set(sys.modules) - before if getattr(sys.modules[name], '__spec__', 1) is None])"
     assert subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60) == "[]\n"
-
-
-CHECKS = """
-import sys
-from labkit.cli import nbformat_import_speedup
-nbformat_import_speedup.import_jsonschema_without_rfc3987()
-from jsonschema import FormatChecker
-assert "rfc3987_syntax" not in sys.modules
-print([FormatChecker().conforms(text, "iri") for text in ("a:b", "b")], sys.modules["rfc3987_syntax"].is_real)
-"""
-
-
-def test_iri_grammar_is_imported_only_when_an_iri_is_checked(tmp_path: Path) -> None:
-    real = "is_real = True\ndef is_valid_syntax(term, value): return (term, value) == ('iri', 'a:b')"
-    (tmp_path / "rfc3987_syntax.py").write_text(real, encoding="utf-8")
-    output = subprocess.check_output([sys.executable, "-c", CHECKS], cwd=tmp_path, text=True, timeout=60)
-    assert output == "[True, False] True\n"

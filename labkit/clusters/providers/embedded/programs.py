@@ -17,7 +17,6 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
-from labkit._internal.yaml_text import register_as_yaml_text
 from labkit.clusters.node import DATABASE, ROLE_NAMES, Node
 from labkit.clusters.providers.embedded.server import EmbeddedServer, require_embedded_server
 from labkit.clusters.system import external_commands, processes, server_account_files
@@ -38,9 +37,6 @@ class ProgramOutput(str):
 
     def __repr__(self) -> str:
         return self.rstrip("\n")
-
-
-register_as_yaml_text(ProgramOutput)
 
 
 def run_program(node: Node, program: str, arguments: Sequence[object], deadline_s: float) -> ProgramOutput:
