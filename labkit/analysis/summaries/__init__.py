@@ -6,6 +6,7 @@ Answer in its `summary.py`.
     formatting               numbers and confidence intervals as text
     paired_changes           changes between two arms, and the conclusion that their confidence intervals support
     read_load_summary        the parts that the summaries of all read loads share
+    read_sentences           sentences on a move of reads to the replicas, for the main report and the labs
     caveats                  warnings about a measurement
     stale_replicas           warnings about replicas that served stale reads
     missing_metrics          the warning about nodes without resource metrics

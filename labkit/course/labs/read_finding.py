@@ -26,14 +26,13 @@ from labkit.analysis.frames.saturation_rules import Saturation, find_saturations
 from labkit.analysis.frames.search_hit_ratio import get_hit_ratio
 from labkit.analysis.metric_definitions import NOTABLE_DISK_MIB_PER_S
 from labkit.analysis.report.side_by_side_table import format_usage
-from labkit.analysis.summaries import paired_changes
+from labkit.analysis.summaries import paired_changes, read_sentences
 from labkit.analysis.summaries.latency_changes import describe_latency_changes
 from labkit.analysis.summaries.load_comparison import estimate_change
 from labkit.analysis.summaries.read_load_summary import describe_load
 from labkit.course.labs import measured_metrics, read_latency
 from labkit.course.labs.read_moves import NamedRuns, ReadMove, list_moves, name_runs
 from labkit.course.labs.read_verdict import describe_verdict
-from labkit.experiments.read_scaling import opening
 from labkit.loadgen.workloads import READ_WORKLOADS
 
 _PRIMARY_FIGURES = (("node_load", "load average", "", 1), ("memory_bytes", "memory", " MiB", MIB))
@@ -57,14 +56,14 @@ def describe_reads(
     """
     if not (moves := list_moves(runs)):
         return Finding("No valid run compares the primary alone with the replicas.", {})
-    with_quota = [move for move in moves if opening.get_main_comparison_cpu_limit(move.before.run)]
+    with_quota = [move for move in moves if read_sentences.get_main_comparison_cpu_limit(move.before.run)]
     main = [move for move in moves if move not in with_quota]
     if not main:
         main, with_quota = with_quota, []
     has_all_queries = not any(run.answer.problems for run in name_runs(runs).values())
     limits = {move.name: limit for move in main if (limit := _find_limit(move))}
     verdict = doubt or describe_verdict(main, with_quota, has_all_queries=has_all_queries)
-    answer = "; ".join(filter(None, [opening.describe_generator_limit(limits), verdict]))
+    answer = "; ".join(filter(None, [read_sentences.describe_generator_limit(limits), verdict]))
     sentences = {
         "Primary": [_describe_primary_resources(main[0]), _describe_disk_reads(main)],
         "Throughput": [
@@ -101,11 +100,13 @@ def _describe_throughput(moves: Sequence[ReadMove], limits: Mapping[str, Saturat
     rows = [move.compare("requests_per_s") for move in moves]
     with_interval, sentences = [row for row in rows if row.low is not None], []
     if with_interval and not has_moved:
-        sentences = [f"The rate {opening.describe_changes_by_verdict(with_interval, is_named=len(rows) > 1)}."]
+        sentences = [f"The rate {read_sentences.describe_changes_by_verdict(with_interval, is_named=len(rows) > 1)}."]
     elif with_interval:
-        sentences = opening.describe_throughput(moves[0].before.run, with_interval, limits, is_named=len(rows) > 1)
+        sentences = read_sentences.describe_throughput(
+            moves[0].before.run, with_interval, limits, is_named=len(rows) > 1
+        )
     elif any(limit.resource for limit in limits.values()):
-        sentences = [opening.describe_each_limit(limits)]
+        sentences = [read_sentences.describe_each_limit(limits)]
     if without_interval := [row for row in rows if row.low is None]:
         figures = read_latency.describe_figures(without_interval, " per second")
         sentences.insert(0, f"Reads {figures}; without a confidence interval, that may be noise.")
@@ -116,7 +117,7 @@ def _describe_quota(move: ReadMove, *, is_named: bool) -> str:
     """Describe the replicas' throughput against the primary's, with the quota that each server had."""
     row, query = move.compare("requests_per_s"), "" if move.workload == INLINE_SCRIPT_NAME else f"{move.workload} "
     start = f"In “{move.name}”, with" if is_named or not query else "With"
-    start += f" {opening.get_main_comparison_cpu_limit(move.before.run):g} cores per server,"
+    start += f" {read_sentences.get_main_comparison_cpu_limit(move.before.run):g} cores per server,"
     if row.verdict == "higher":
         return f"{start} the replicas served {1 + (row.change or 0.0):.1f} times as many {query}reads as the primary."
     change = "" if row.low is None or row.change is None else f" ({format_relative_change(row.change)})"
@@ -128,7 +129,7 @@ def _describe_primary_resources(move: ReadMove) -> str:
     cpu, run = move.read_primary("cpu_percent"), move.before.run
     if not math.isfinite(sum(cpu)):
         return ""
-    primary, clauses = compared_loads.find_primary(run) or NO_NODE, [f"CPU went {opening.format_cpu_span(*cpu)}"]
+    primary, clauses = compared_loads.find_primary(run) or NO_NODE, [f"CPU went {read_sentences.format_cpu_span(*cpu)}"]
     for metric, name, unit, divisor in _PRIMARY_FIGURES:
         first, second = (figure / divisor for figure in move.read_primary(metric))
         # Without /proc, as on macOS, memory is estimated from resident set sizes, which exaggerate its change.

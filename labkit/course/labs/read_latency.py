@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from labkit._internal.number_formatting import format_number, format_percent, join_with_and
 from labkit.analysis.frames.compared_loads import ComparedLoad, find_measured_blocks
 from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.summaries import read_sentences
 from labkit.analysis.summaries.latency_changes import find_policy_behind_p99
 from labkit.course.labs.read_moves import ReadMove
-from labkit.experiments.read_scaling import opening
 from labkit.results.schema.answer import KeyFigure
 
 
@@ -26,7 +26,7 @@ def _describe_percentile(rows: Sequence[KeyFigure]) -> str:
     """Return a predicate such as "rose for get-user (+59 %) and did not change significantly for search-users"."""
     changed = [row for row in rows if row.significant_direction != "nothing"]
     unchanged = [row for row in rows if row not in changed and row.low is not None]
-    parts = [opening.describe_changes_by_verdict(changed, is_named=len(rows) > 1)] if changed else []
+    parts = [read_sentences.describe_changes_by_verdict(changed, is_named=len(rows) > 1)] if changed else []
     if unchanged:
         names = "" if len(unchanged) == len(rows) else f" for {join_with_and(row.label for row in unchanged)}"
         parts.append(f"did not change significantly{names}")

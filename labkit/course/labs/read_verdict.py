@@ -8,9 +8,8 @@ from collections.abc import Sequence
 from labkit._internal.number_formatting import join_with_and
 from labkit.analysis import frames
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.analysis.summaries import paired_changes
+from labkit.analysis.summaries import paired_changes, read_sentences
 from labkit.course.labs.read_moves import ReadMove
-from labkit.experiments.read_scaling import opening
 
 _FASTER, _SLIGHTLY_FASTER = "{} got faster", "{} got slightly faster"
 _SLOWER, _SLIGHTLY_SLOWER = "{} got slower", "{} got slightly slower"
@@ -50,10 +49,10 @@ def _describe_load(moves: Sequence[ReadMove]) -> str:
     measured = [(name, before, after) for name, before, after in cpu if math.isfinite(before + after)]
     if not measured:
         return "the replicas served the reads, with an unknown effect on the primary's CPU"
-    busy = [(name, before, after) for name, before, after in measured if before >= opening.MIN_BUSY_PERCENT]
+    busy = [(name, before, after) for name, before, after in measured if before >= read_sentences.MIN_BUSY_PERCENT]
     if not busy:
         return "the primary had little load to move to the replicas"
-    if stayed := [name for name, before, after in busy if not opening.has_load_moved(before, after)]:
+    if stayed := [name for name, before, after in busy if not read_sentences.has_load_moved(before, after)]:
         queries = f" with {join_with_and(stayed)}" if len(stayed) < len(moves) else ""
         return f"the primary kept at least half of its CPU use{queries}"
     return _MOVED

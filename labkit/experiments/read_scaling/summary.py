@@ -10,7 +10,7 @@ from labkit.analysis.formatting import arm_label, format_arm_with_article, is_pl
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.summaries import caveats, latency_changes, paired_changes, read_load_summary
+from labkit.analysis.summaries import caveats, latency_changes, paired_changes, read_load_summary, read_sentences
 from labkit.experiments.read_scaling import opening, slowdown_causes
 from labkit.results.checkers.arm_comparisons import NODES
 from labkit.results.schema import ArmComparison
@@ -209,7 +209,7 @@ def _build_original_report_notes(run: Run, pair: ArmComparison) -> list[str]:
 
 def _warn_of_cpu_limit(run: Run) -> list[Caveat]:
     """Warn if the nodes were limited to less than one core throughout the run, which can overstate a gain."""
-    cpus = opening.get_main_comparison_cpu_limit(run)
+    cpus = read_sentences.get_main_comparison_cpu_limit(run)
     if not cpus or cpus >= 1:
         return []
     phrase = f"Each node was limited to {cpus:g} CPU; to compare such nodes with equal connections each, use cpu-budget"
