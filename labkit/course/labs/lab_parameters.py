@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from pydantic import AfterValidator
 
 from labkit._internal.distribution import __version__
-from labkit._internal.names import PRIMARY_ONLY, REPLICAS, FailIf, Policy
+from labkit._internal.names import FailIf, Policy
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable
 from labkit.clusters.providers import provider_metadata
@@ -23,7 +23,6 @@ from labkit.clusters.system import machine
 from labkit.course.labs import memory_limit
 from labkit.course.labs.measured_metrics import can_limit_cpu
 from labkit.errors import BadInput, LabkitError
-from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.backend.capacity import MAX_AUTO_USERS
 from labkit.kit.backend.discovery.backend_api import (
@@ -35,6 +34,8 @@ from labkit.kit.backend.discovery.backend_api import (
 from labkit.kit.http_api import http
 from labkit.kit.parameters import notebook_parameters
 from labkit.kit.parameters.base import AUTO, Parameters, param, param_with_new_default
+from labkit.kit.parameters.offered_load import OfferedLoadParameters
+from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 
 _LAB_1_REPLICAS = 2
 _GET_CURRENT_LAB = (
@@ -145,6 +146,14 @@ class LabParameters(Parameters):
         return [f"cluster_name: {text}" for text in provider_metadata.find_cluster_name_problems(self.cluster_name)]
 
 
+class _LoadOnBothArms(OfferedLoadParameters):
+    """Lab 1's load, whose users, connections and load generators must fit both the primary and the replicas."""
+
+    @property
+    def measured_arms(self) -> tuple[Arm, ...]:
+        return PRIMARY_ONLY, REPLICAS
+
+
 class ReadReplicasLab(LabParameters):
     passed_on_if_none = ("vus", "connections", "policy", "duration_s", "turns_s")
     report_labels: ClassVar = {
@@ -199,7 +208,7 @@ class ReadReplicasLab(LabParameters):
         problems = super().find_conflicts()
         load = {"vus": self.vus, "connections": self.connections, "processes": self.processes}
         try:
-            ReadScaling.build(load | {"arms": f"{PRIMARY_ONLY},{REPLICAS}"})
+            _LoadOnBothArms.build(load)
         except BadInput as error:
             problems += error.problems if self.provider != "attach" else []  # their limit is not known yet
         if self.node_memory:
