@@ -76,7 +76,10 @@ assert 4 * results["p50, ms"]["index", 1] < results["p50, ms"]["no index", 1] < 
     assert describe_outdated_cells(executed.cells) == ""
     report = check_hand_in(tmp_path / "out.ipynb", 1)
     finding, _, evidence = split_report(report)
-    assert render_on_github(finding).strong.text.startswith("With 1 user, the index raised the search's throughput")
+    answer = render_on_github(finding).strong.text
+    assert (
+        float(re.match(r"With 1 user, the index multiplied .* by ([\d,.]+), from", answer)[1].replace(",", "")) >= 1.5
+    )
     assert re.search(r"Without the index, of the requests of 300 users, [^.]*timed out after 1 s", finding)
     assert not re.search(r"\. (no )?index, \d", finding)  # Each warning begins a sentence.
     assert not re.search("(?i)not valid|invalid", report)

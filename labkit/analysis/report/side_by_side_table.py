@@ -30,7 +30,8 @@ from labkit.analysis.frames.outside_backend import list_measured_backends
 from labkit.analysis.metric_definitions import METRICS, MetricDefinition, TableRow
 from labkit.analysis.report.table_with_notes import TableWithNotes
 from labkit.analysis.statistics import compare
-from labkit.analysis.summaries.load_comparison import Change, LoadComparison, estimate_change
+from labkit.analysis.statistics.change import Change
+from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
 from labkit.analysis.summaries.run_warnings import join_run_ids
 from labkit.results.schema import FailoverBlockBase
 from labkit.results.store import Run
@@ -134,7 +135,7 @@ class _Row:
 
     def format_change(self, candidate: ComparedLoad) -> str:
         change = self.estimate_change(candidate)
-        is_near_zero = change.before / self.metric.divisor <= self.metric.near_zero
+        is_near_zero = change.baseline / self.metric.divisor <= self.metric.near_zero
         if math.isnan(change.relative) or is_near_zero or self.is_shared:
             return UNKNOWN
         percent = format_relative_change(change.relative)
@@ -241,7 +242,7 @@ def _format_changes(row: _Row) -> dict[str, str]:
 
 def _describe_intervals(rows: Sequence[_Row]) -> list[_Note]:
     changes = [row.estimate_change(load) for row in rows if row.node == NO_NODE for load in row.loads[1:]]
-    changes = [change for change in changes if change.is_comparable]
+    changes = [change for change in changes if not math.isnan(change.relative)]
     if kinds := dict.fromkeys(change.kind for change in changes if change.kind):
         sources = ", or from ".join(kind.value for kind in kinds)
         return [_Note(f"Parentheses hold the 95 % confidence interval of a change. It comes from {sources}.", "CI")]

@@ -14,7 +14,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import numpy as np
 import pandas as pd
@@ -28,6 +28,7 @@ from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.request_stats import compute_latency_distribution, compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import intervals
+from labkit.analysis.statistics.change import COMPARISON_COLUMNS, Change
 from labkit.analysis.statistics.load_conditions import CONDITION_NAMES
 from labkit.analysis.statistics.run_pairing import (
     RowKey,
@@ -49,17 +50,6 @@ from labkit.results.store import runs as recorded
 MIN_SAMPLES_FOR_INTERVAL = intervals.MIN_ROUNDS  # the minimum number of rounds or runs for a confidence interval
 ARMS = (PRIMARY_ONLY, REPLICAS)  # the baseline and candidate of the report whose results `frames.reference` holds
 METRICS = ("requests_per_s", "mean_ms", "p50_ms", "p90_ms", "p95_ms", "p99_ms", "max_ms", "errors")
-COMPARISON_COLUMNS = [
-    "baseline",
-    "other",
-    "difference",
-    "low",
-    "high",
-    "relative",
-    "relative_low",
-    "relative_high",
-    "n",
-]
 COMPARABLE_EXPERIMENTS = tuple(name for name, kind in BLOCK_CLASSES.items() if issubclass(kind, LoadBlock))
 """The experiments whose runs can be compared: those that measure throughput and latency."""
 
@@ -82,39 +72,20 @@ def accept_single_runs[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     return call_with_run_lists
 
 
-class MetricChange(NamedTuple):
-    """A metric of a baseline and of a candidate, and the relative change between them. Unknown values are NaN."""
-
-    baseline: float
-    other: float
-    relative: float  # other ÷ baseline − 1; NaN with too few observations for a confidence interval
-    relative_low: float
-    relative_high: float
-    n: int  # the number of observations: paired rounds, batches of turns, or the smaller group's rounds or runs
-    by_round: tuple[float, ...] = ()  # the relative change in each paired round or batch
-    source: Literal["rounds", "turns", "separate turns"] = "rounds"
-
-    def to_columns(self) -> dict[str, Any]:
-        """Return the values of `COMPARISON_COLUMNS`."""
-        baseline, other, relative, low, high, n = self[:6]
-        values = (baseline, other, other - baseline, baseline * low, baseline * high, relative, low, high, n)
-        return dict(zip(COMPARISON_COLUMNS, values, strict=True))
-
-
-def _build_change(figures: Sequence[float], ratio: intervals.Interval, n: int) -> MetricChange:
+def _build_change(figures: Sequence[float], ratio: intervals.Interval, n: int) -> Change:
     relative, low, high = (float(limit) - 1 for limit in ratio)
     baseline, other = map(float, figures)
-    return MetricChange(baseline, other, relative if n >= MIN_SAMPLES_FOR_INTERVAL else np.nan, low, high, n)
+    return Change(baseline, other, relative if n >= MIN_SAMPLES_FOR_INTERVAL else np.nan, low, high, n)
 
 
 def _compare_paired_values(
     before: Sequence[float], after: Sequence[float], pooled: Sequence[float], widened_by: float = 1.0
-) -> MetricChange:
+) -> Change:
     change = _build_change(pooled, intervals.pooled_ratio(before, after, pooled, widened_by), len(before))
     return change._replace(by_round=tuple(b / a - 1 for a, b in zip(before, after, strict=True) if a > 0 and b > 0))
 
 
-def _compare_paired_rounds(before: Rounds, after: Rounds, metrics: Sequence[str]) -> dict[str, MetricChange]:
+def _compare_paired_rounds(before: Rounds, after: Rounds, metrics: Sequence[str]) -> dict[str, Change]:
     by_round = [[compute_request_stats(blocks) for blocks in arm] for arm in (before, after)]
     all_blocks = [[block for blocks in arm for block in blocks] for arm in (before, after)]
     pooled = [compute_request_stats(blocks) for blocks in all_blocks]
@@ -159,7 +130,7 @@ def estimate_unpaired_ratio(
     return intervals.pooled_unpaired_ratio(by_round, pooled, [block.ci_widening_factor for block in facts], cut_from)
 
 
-def _compare_unpaired_blocks(both_arms: Sequence[Sequence[MeasuredBlock]]) -> dict[str, MetricChange]:
+def _compare_unpaired_blocks(both_arms: Sequence[Sequence[MeasuredBlock]]) -> dict[str, Change]:
     by_round = [[compute_request_stats([block]) for block in blocks] for blocks in both_arms]
     pooled, changes = [compute_request_stats(blocks) for blocks in both_arms], {}
     for metric in METRICS:
@@ -172,7 +143,7 @@ def _compare_unpaired_blocks(both_arms: Sequence[Sequence[MeasuredBlock]]) -> di
 
 
 @cache_per_run
-def compare_arm_pair(run: Run, workload: str, arm: str, against: str) -> Mapping[str, MetricChange]:
+def compare_arm_pair(run: Run, workload: str, arm: str, against: str) -> Mapping[str, Change]:
     """Compare an arm with the baseline arm `against` on one workload, by metric; empty if nothing is comparable.
 
     Every summary, table and chart of a change between arms takes its figures from here.
@@ -190,7 +161,7 @@ def compare_arm_pair(run: Run, workload: str, arm: str, against: str) -> Mapping
     return changes
 
 
-def _remove_relative_change(change: MetricChange) -> MetricChange:
+def _remove_relative_change(change: Change) -> Change:
     return change._replace(relative=np.nan, relative_low=np.nan, relative_high=np.nan, by_round=())
 
 
@@ -307,7 +278,7 @@ def runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = METRICS) -> pd.DataF
     return pd.DataFrame(rows, columns=["workload", "arm", *conditions, "against", "metric", *COMPARISON_COLUMNS])
 
 
-def compare_row_pair(pair: BlockPair, metrics: Sequence[str] = METRICS) -> dict[str, MetricChange]:
+def compare_row_pair(pair: BlockPair, metrics: Sequence[str] = METRICS) -> dict[str, Change]:
     """Return the change of each metric from a pair's baseline runs to its candidate runs."""
     stats = [[compute_request_stats(blocks) for blocks in group] for group in pair.data]
     changes = {}

@@ -15,7 +15,6 @@ from labkit.analysis.frames.compared_loads import ComparedLoad, find_measured_bl
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.statistics import compare
-from labkit.analysis.summaries import paired_changes
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE
 from labkit.results.store import Run
@@ -26,8 +25,8 @@ _SERVER_EXPLAINS = 0.5  # The mean server time is named if its relative change i
 
 
 @dataclass(frozen=True)
-class _LatencyChange:
-    """A substantial change of one latency percentile, with the blocks of the baseline and of the candidate."""
+class _ComparedPercentile:
+    """One latency percentile of a baseline and of a candidate, with the blocks that split it into wait and service."""
 
     percent: int
     before_ms: float
@@ -66,7 +65,7 @@ def find_policy_behind_p99(before: ComparedLoad, after: ComparedLoad) -> str:
     blocks = find_measured_blocks(before), find_measured_blocks(after)
     if before.repetitions or after.repetitions or not all(blocks):
         return ""
-    change = _LatencyChange(99, before.request_figures["p99_ms"], after.request_figures["p99_ms"], *blocks)
+    change = _ComparedPercentile(99, before.request_figures["p99_ms"], after.request_figures["p99_ms"], *blocks)
     if not change.has_wait_data:
         return ""
     wait_ms, server_ms = _split_change(change)
@@ -75,19 +74,18 @@ def find_policy_behind_p99(before: ComparedLoad, after: ComparedLoad) -> str:
     return change.after[0].facts.policy or ROUND_ROBIN
 
 
-def _find_changes(run: Run, arm: str, against: str) -> Iterator[_LatencyChange]:
+def _find_changes(run: Run, arm: str, against: str) -> Iterator[_ComparedPercentile]:
     blocks = {(workload, name): blocks for workload, name, blocks in group_blocks_by_workload_and_arm(run)}
     for workload, percent in itertools.product(dict.fromkeys(workload for workload, _ in blocks), (99, 50)):
         if not (change := compare.compare_arm_pair(run, workload, arm, against).get(f"p{percent}_ms")):
             continue
-        row = paired_changes.build_change_row(workload, "", "less", change)
-        if row.substantial_direction != "nothing" and row.before and row.value:
+        if change.verdict in ("higher", "lower"):
             paired = compare.pair_by_round(blocks[workload, against], blocks[workload, arm])
             before, after = (list(itertools.chain.from_iterable(rounds)) for rounds in paired)
-            yield _LatencyChange(percent, row.before, row.value, before, after)
+            yield _ComparedPercentile(percent, change.baseline, change.other, before, after)
 
 
-def _describe_change(run: Run, change: _LatencyChange, *, with_advice: bool) -> list[str]:
+def _describe_change(run: Run, change: _ComparedPercentile, *, with_advice: bool) -> list[str]:
     """Return a sentence that splits the change, followed by the causes of the wait if the wait is the larger part."""
     facts, verb = change.after[0].facts, "rose" if change.relative > 0 else "fell"
     subject = f"The p{change.percent} of {facts.workload} on {format_arm_with_article(facts.arm)}"
@@ -118,7 +116,7 @@ def _describe_change(run: Run, change: _LatencyChange, *, with_advice: bool) -> 
     return list(filter(None, [split, server_time, next(filter(None, queues), "")]))
 
 
-def _split_change(change: _LatencyChange) -> tuple[Decimal, Decimal]:
+def _split_change(change: _ComparedPercentile) -> tuple[Decimal, Decimal]:
     """Return the changes in ms of the wait and of the server time, which add up to that of the summary's figures.
 
     The summary rounds its figures. The larger part absorbs that rounding error.

@@ -1,4 +1,4 @@
-"""A comparison of loads before and after: its changes, confidence intervals and verdicts, and what weakens them.
+"""A comparison of loads before and after: its changes with their confidence intervals, and what weakens them.
 
 The table `side_by_side`, the labs' bars and lab 4's finding only format these objects.
 """
@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from enum import Enum
 
 from labkit._internal import paths
 from labkit._internal.number_formatting import format_min_to_max, format_quantity, join_with_and
@@ -17,6 +15,7 @@ from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.load_groups import LoadGroup, RunsByTitle, TitledList
 from labkit.analysis.frames.outside_backend import has_failed_backend, list_backends_of_other_arms
 from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.statistics.change import Change, IntervalKind
 from labkit.analysis.summaries.run_warnings import SharedWarning, group_conditions, group_warnings
 from labkit.analysis.summaries.stalls import describe_injected_stalls
 from labkit.results import run_labels
@@ -24,53 +23,14 @@ from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
 
 
-class IntervalKind(Enum):
-    """The observations from which a confidence interval comes. The value completes "It comes from"."""
-
-    WITHIN_RUN = "the rounds or turns of one run, and omits the noise between runs"
-    PAIRED_RUNS = "pairs of runs, so drift between the pairs cancels (labkit.compare does not pair runs)"
-    """The arms of each run are a pair, and have alternated within it."""
-    PAIRS_IN_BOTH_ORDERS = "pairs of runs in both orders, which reduces drift (labkit.compare does not pair runs)"
-    PAIRS_IN_ONE_ORDER = (
-        "pairs of runs in a fixed order, in which a steady drift looks like a change "
-        "(labkit.compare does not pair runs)"
-    )
-    UNPAIRED_RUNS = "unpaired runs, as in labkit.compare; for runs that alternated, pass paired=True"
-
-
-@dataclass(frozen=True)
-class Change:
-    """A figure of the baseline and of a candidate. `interval` is the 95 % confidence interval of `relative`."""
-
-    before: float
-    after: float
-    interval: tuple[float, float] | None = None
-    kind: IntervalKind | None = None
-    is_comparable: bool = True
-
-    @property
-    def relative(self) -> float:
-        return self.after / self.before - 1 if self.is_comparable and self.before > 0 else math.nan
-
-    @property
-    def is_significant(self) -> bool:
-        return self.interval is not None and not self.interval[0] <= 0 <= self.interval[1]
-
-    @property
-    def verdict(self) -> str:
-        """Whether the change is "significant" or "not significant"; empty without a confidence interval."""
-        if self.interval is None:
-            return ""
-        return "significant" if self.is_significant else "not significant"
-
-
 def estimate_change(baseline: ComparedLoad, candidate: ComparedLoad, metric: str, node: str = NO_NODE) -> Change:
     """Compare one figure of two loads. Only the figures of the requests can have a confidence interval."""
     before, after = (load.read_figure(node, metric) for load in (baseline, candidate))
     if not (_is_comparable(baseline, node) and _is_comparable(candidate, node)):
-        return Change(before, after, is_comparable=False)
-    if node != NO_NODE:
         return Change(before, after)
+    change = Change(before, after, after / before - 1 if before > 0 else math.nan)
+    if node != NO_NODE:
+        return change
     a, b = ([each.request_figures[metric] for each in load.single_loads] for load in (baseline, candidate))
     if not (baseline.repetitions or candidate.repetitions):
         kind, (low, high) = IntervalKind.WITHIN_RUN, _estimate_within_run(baseline, candidate, metric)
@@ -79,7 +39,9 @@ def estimate_change(baseline: ComparedLoad, candidate: ComparedLoad, metric: str
         low, high = _to_changes(intervals.pooled_ratio(a, b, [before, after]))
     else:
         kind, (low, high) = IntervalKind.UNPAIRED_RUNS, _to_changes(intervals.unpaired_ratio(a, b))
-    return Change(before, after) if math.isnan(low) else Change(before, after, (low, high), kind)
+    if math.isnan(low):
+        return change
+    return change._replace(relative_low=low, relative_high=high, kind=kind)
 
 
 def _is_comparable(load: ComparedLoad, node: str) -> bool:

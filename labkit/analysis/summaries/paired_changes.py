@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, get_args
 
 import numpy as np
 import numpy.typing as npt
@@ -27,14 +27,13 @@ from labkit.analysis.formatting import capitalize_first, format_row_interval
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.statistics.change import Change
 from labkit.analysis.summaries import measures
-from labkit.results.schema.answer import MAX_SHORT_LENGTH, Answer, BetterDirection, KeyFigure
+from labkit.results.schema.answer import MAX_SHORT_LENGTH, Answer, BetterDirection, ChangeVerdict, KeyFigure
 from labkit.results.store import Run
 
 MAX_SUMMARY_ROWS = 6
 """The maximum number of table rows in a run's summary."""
-INCONCLUSIVE_GAIN = 0.3
-"""A result is inconclusive if its confidence interval includes both zero and a gain this large (0.3 is 30 %)."""
 METRIC_LABELS_AND_DIRECTIONS: dict[str, tuple[str, BetterDirection]] = {
     "requests_per_s": ("requests/s", "more"),
     "p50_ms": (measures.P50, "less"),
@@ -95,10 +94,8 @@ def get_interval_widening_factor(run: Run) -> float:
     return max((block.ci_widening_factor for block in list_result_blocks(run)), default=1.0)
 
 
-def build_change_row(
-    label: str, measure: str, better: BetterDirection, change: compare.MetricChange, subject: str = ""
-) -> KeyFigure:
-    """Build a summary row from a result of `compare.compare_arm_pair`. Without an interval, the row has no change.
+def build_change_row(label: str, measure: str, better: BetterDirection, change: Change, subject: str = "") -> KeyFigure:
+    """Build a summary row from a change. Without an interval, the row has no change.
 
     `subject` replaces `label` in sentences.
     """
@@ -139,20 +136,24 @@ def build_throughput_and_latency_rows(run: Run, arm: str, against: str) -> dict[
 
 
 def choose_verb_for_change(row: KeyFigure) -> str:
-    """Return a row's verdict as a predicate, such as "rose" or "was slightly lower"."""
+    """Word a row's verdict as a predicate, such as "rose" or "was slightly lower". Sentences use no other words."""
     verbs = {"higher": "rose", "lower": "fell", "inconclusive": "gave an inconclusive result"}
     return verbs.get(row.verdict, f"was {row.verdict}")
 
 
-def classify_change(change: float, low: float, high: float) -> str:
-    """Return the `KeyFigure.verdict` of a relative change and its confidence limits (NaN if unknown).
+def describe_changes_by_verdict(rows: Sequence[KeyFigure], *, is_named: bool) -> str:
+    """Return a predicate such as "rose for get-user (+40 %) and fell for search-users (−12 %)"."""
+    parts = []
+    for verdict in get_args(ChangeVerdict):
+        if group := [row for row in rows if row.verdict == verdict]:
+            changes = " and ".join(filter(None, (_format_change(row, is_named=is_named) for row in group)))
+            parts.append(f"{choose_verb_for_change(group[0])} {changes}".strip())
+    return " and ".join(parts)
 
-    The verdicts "higher" and "lower" are returned as "up" and "down".
-    """
-    if math.isnan(change) or math.isnan(low) or math.isnan(high):
-        return "inconclusive"
-    row = KeyFigure(label="", measure="", before=1.0, value=1 + change, change=change, low=low, high=high)
-    return {"higher": "up", "lower": "down"}.get(row.verdict, row.verdict)
+
+def _format_change(row: KeyFigure, *, is_named: bool) -> str:
+    name = f"for {get_subject(row)}" if is_named else ""
+    return name if row.change is None else f"{name} ({format_relative_change(row.change)})".strip()
 
 
 def format_rate(row: KeyFigure) -> str:
@@ -231,31 +232,6 @@ def describe_small_change(rows: Sequence[KeyFigure], of: str = "", noun: str = "
     limits = format_change_interval(min(row.low or 0 for row in rows), max(row.high or 0 for row in rows))
     sizes = format_min_to_max((row.change or 0.0 for row in rows), format_relative_change)
     return f"{capitalize_first(verdict)}.", f"The change{of} is {sizes} (95 % CI {limits}).", f"{verdict} ({limits} %)"
-
-
-def is_too_uncertain(row: KeyFigure) -> bool:
-    """Return whether a row has no interval, or one that includes both no change and a gain of `INCONCLUSIVE_GAIN`."""
-    return row.low is None or (row.significant_direction == "nothing" and _get_gain_bounds(row)[1] >= INCONCLUSIVE_GAIN)
-
-
-def describe_no_significant_change(
-    effect: str, rows: Sequence[KeyFigure], max_effect: float, where: str, of: str = ""
-) -> tuple[str, str, str]:
-    """Return the headline, second sentence and short form of a summary in which no change is significant.
-
-    `max_effect` is the largest effect that any row's confidence interval allows. For example,
-    effect="gain", where="on this machine" and max_effect=0.04 give:
-    - "No significant gain."
-    - "Any gain on this machine is under 4 %."
-    - "no significant gain (−2 … +4 %)"
-    """
-    low, high = min(row.low or 0.0 for row in rows), max(row.high or 0.0 for row in rows)
-    limits = format_change_interval(low, high)
-    if max_effect >= INCONCLUSIVE_GAIN:
-        between = limits.replace("…", "and")
-        return "Inconclusive.", f"The change{of} is between {between} %.", f"inconclusive ({limits} %)"
-    upper_bound = f"Any {effect} {where} is under {_format_effect_size(max(max_effect, 0.001), math.ceil)}."
-    return f"No significant {effect}.", upper_bound, f"no significant {effect} ({limits} %)"
 
 
 def format_changes_with_intervals(rows: Sequence[KeyFigure]) -> str:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import get_args
 
-from labkit._internal.number_formatting import format_quantity, format_relative_change, join_with_and
+from labkit._internal.number_formatting import format_quantity, join_with_and
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.frames.saturation_rules import OTHER_PROGRAMS, Saturation
@@ -47,16 +46,18 @@ def describe_throughput(
     `is_named` names the workload even if it is the only one.
     """
     if all(row.low is None for row in rows):
-        return ["Whether the replicas raised throughput is unknown.", paired_changes.assess_gain(rows).detail]
+        verb = paired_changes.choose_verb_for_change(rows[0])
+        return [f"With the replicas, throughput {verb}.", paired_changes.assess_gain(rows).detail]
     verdicts = {row.verdict for row in rows}
-    details = describe_changes_by_verdict(rows, is_named=is_named or len(rows) > 1)
+    details = paired_changes.describe_changes_by_verdict(rows, is_named=is_named or len(rows) > 1)
     if "higher" in verdicts:
         result = "The replicas raised throughput" if len(verdicts) == 1 else "The replicas raised throughput in part"
         cause = "probably because each server has its own CPU quota" if _reached_quota(run, limits) else ""
-    elif any(map(paired_changes.is_too_uncertain, rows)):
-        has_known_limit = any(limit.resource for limit in limits.values())
-        unclear = f"The effect is unclear, as throughput varied too much: it {details}."
-        return list(filter(None, [unclear, describe_each_limit(limits) if has_known_limit else ""]))
+    elif "inconclusive" in verdicts:  # Such a change neither shows a gain nor rules one out, so it has no cause.
+        sentences = [f"With the replicas, throughput {details}."]
+        if any(limit.resource for limit in limits.values()):
+            sentences.append(describe_each_limit(limits))
+        return list(filter(None, sentences))
     else:
         result, cause = _describe_lack_of_gain(verdicts), _name_shared_limit(limits)
     if cause:
@@ -74,22 +75,7 @@ def _describe_lack_of_gain(verdicts: set[ChangeVerdict]) -> str:
         return "The effect on throughput was mixed"
     if "slightly higher" in verdicts:
         return "The replicas raised throughput only slightly"
-    return f"The replicas did not raise throughput{' significantly' if 'inconclusive' in verdicts else ''}"
-
-
-def describe_changes_by_verdict(rows: Sequence[KeyFigure], *, is_named: bool) -> str:
-    """Return a predicate such as "rose for get-user (+40 %) and fell for search-users (−12 %)"."""
-    parts = []
-    for verdict in get_args(ChangeVerdict):
-        if group := [row for row in rows if row.verdict == verdict]:
-            changes = " and ".join(_format_change(row, is_named=is_named) for row in group)
-            parts.append(f"{paired_changes.choose_verb_for_change(group[0])} {changes}")
-    return " and ".join(parts)
-
-
-def _format_change(row: KeyFigure, *, is_named: bool) -> str:
-    name = f"for {paired_changes.get_subject(row)}" if is_named else ""
-    return name if row.change is None else f"{name} ({format_relative_change(row.change)})".strip()
+    return "The replicas did not raise throughput"
 
 
 def describe_generator_limit(limits: Mapping[str, Saturation]) -> str:
@@ -135,10 +121,9 @@ def describe_each_limit(limits: Mapping[str, Saturation]) -> str:
     return f"The limit was {'' if is_proven else 'probably '}{', and '.join(clauses)}{rest}."
 
 
-def describe_cpu_quota_result(row: KeyFigure, *, is_named: bool) -> str:
-    """Describe the replicas' throughput against the primary's under a CPU quota per node."""
-    start, name = "With a CPU quota per server,", f"{paired_changes.get_subject(row)} " if is_named else ""
+def describe_quota_change(row: KeyFigure, query: str) -> str:
+    """Say in a clause how the replicas' throughput compares with the primary's under a quota. `query` may be empty."""
+    name = f"{query} " if query else ""
     if row.verdict == "higher":
-        return f"{start} the replicas served {1 + (row.change or 0.0):.1f} times as many {name}reads."
-    result = f"{paired_changes.choose_verb_for_change(row)} {_format_change(row, is_named=False)}".strip()
-    return f"{start} {name}throughput {result}."
+        return f"the replicas served {1 + (row.change or 0.0):.1f} times as many {name}reads"
+    return f"{name}throughput {paired_changes.describe_changes_by_verdict([row], is_named=False)}"

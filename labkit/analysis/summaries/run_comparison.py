@@ -7,7 +7,6 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from labkit._internal.number_formatting import (
-    finite_or_none,
     format_abs_percent,
     format_min_to_max,
     format_percent,
@@ -15,6 +14,7 @@ from labkit._internal.number_formatting import (
 )
 from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, SideBySideCharts
+from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.host_cpu import name_other_programs_in, summarize_cpu_interference
 from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -32,6 +32,8 @@ from labkit.results.schema import IMPORTED, ImportedBlock
 from labkit.results.schema.answer import Answer, BetterDirection, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
+INCONCLUSIVE = "inconclusive"
+"""The short form of a conclusion if the confidence intervals are missing or cannot be trusted."""
 _MAX_LISTED = 3
 _LOAD_PARAMETERS = ("vus", "rate", "users", "connections", "workloads", "workload", "think_s", "hit_ratio", "replicas")
 """A comparison lists differences in these parameters first, because they affect the results the most."""
@@ -145,9 +147,9 @@ def _explain_missing_conclusion(a: RunGroup, b: RunGroup, rows: Sequence[KeyFigu
         return _Conclusion("Nothing was compared.", reason, "nothing compared")
     if not _has_enough_runs(a, b) and all(row.significant_direction == "nothing" for row in rows):
         needed = f"At least {MIN_SAMPLES_FOR_INTERVAL} runs of each are needed."
-        return _Conclusion(f"Inconclusive with {_describe_run_counts(a, b)}.", needed, "cannot tell")
+        return _Conclusion(f"Inconclusive with {_describe_run_counts(a, b)}.", needed, INCONCLUSIVE)
     if _list_problems([*a, *b]) and _warn_about_failed_requests(a, b):
-        return _Conclusion("Inconclusive.", "Too many requests were errors.", "cannot tell")
+        return _Conclusion("Inconclusive.", "Too many requests were errors.", INCONCLUSIVE)
     return None
 
 
@@ -167,7 +169,7 @@ def apply_threshold_verdict(summary: Answer, decisions: ThresholdReport, a: RunG
     """
     broken = [row for row in decisions.rows if row.verdict == "broken"]
     all_held = decisions.passed and all(row.verdict == "held" for row in decisions.rows)
-    if summary.short != "cannot tell" or not (broken or all_held):
+    if summary.short != INCONCLUSIVE or not (broken or all_held):
         return summary
     rows, (_, (name, _)) = broken or decisions.rows, compare.pair_display_names_with_runs(a, b)
     texts = list(dict.fromkeys(row.threshold.text for row in rows))
@@ -215,22 +217,10 @@ def _collect_user_notes(a: RunGroup, b: RunGroup) -> list[str]:
 
 def _build_metric_rows(a: RunGroup, b: RunGroup, metric: str) -> list[KeyFigure]:
     """Build a metric's summary rows. Each shows the geometric means of A and B, whose ratio is the reported change."""
-    rows = []
+    measure, rows = _MEASURES[metric], []
     for pair in compare.list_compared_pairs(a, b):
-        diff = compare.compare_row_pair(pair, [metric])[metric]
-        low, high = finite_or_none(diff.relative_low), finite_or_none(diff.relative_high)
-        rows.append(
-            KeyFigure(
-                label=pair.format_label(),
-                measure=_MEASURES[metric].name,
-                before=finite_or_none(diff.baseline),
-                value=finite_or_none(diff.other),
-                change=None if low is None else finite_or_none(diff.relative),
-                low=low,
-                high=high,
-                better=_MEASURES[metric].better,
-            )
-        )
+        change = compare.compare_row_pair(pair, [metric])[metric]
+        rows.append(paired_changes.build_change_row(pair.format_label(), measure.name, measure.better, change))
     return rows
 
 
@@ -246,21 +236,21 @@ def _state_conclusion(
     differences = [text for measure, rows in by_measure.items() if (text := _describe_difference(measure, rows))]
     if disturbed:
         caveat = "The runs differ, but other programs may be the cause." if differences else ""
-        return _Conclusion("Inconclusive.", caveat or "Other programs may hide a difference.", "cannot tell")
+        return _Conclusion("Inconclusive.", caveat or "Other programs may hide a difference.", INCONCLUSIVE)
     if differences:
         first, *more = differences
         return _Conclusion(
             f"{candidate} has {first}.", f"{candidate} has {more[0]}." if more else "", f"{candidate}: {first}"
         )
     measure, rows = next(iter(by_measure.items()))
-    limits = [limit for row in rows for limit in (row.low, row.high) if limit is not None]
-    if not rows or len(limits) < 2 * len(rows):
+    if not rows or any(row.low is None or row.high is None for row in rows):
         reason = paired_changes.explain_no_interval(MIN_SAMPLES_FOR_INTERVAL, "run")
-        return _Conclusion("Inconclusive.", reason, "cannot tell")
-    where = f"in {measure.noun}"
-    return _Conclusion(
-        *paired_changes.describe_no_significant_change("difference", rows, max(map(abs, limits)), where, f" {where}")
-    )
+        return _Conclusion("Inconclusive.", reason, INCONCLUSIVE)
+    says, adds, short = paired_changes.describe_small_change(rows, f" in {measure.noun}")
+    verdicts = {row.verdict for of_measure in by_measure.values() for row in of_measure}
+    if len(by_measure) > 1 and len(verdicts) > 1:
+        says = f"{capitalize_first(measure.noun)}: {says.lower()}"  # The verdict may not hold for the other measures.
+    return _Conclusion(says, adds, short)
 
 
 def _describe_difference(measure: _MetricWording, rows: Sequence[KeyFigure]) -> str:

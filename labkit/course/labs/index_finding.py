@@ -30,7 +30,6 @@ from labkit.results.store import Run
 
 _BEFORE, _AFTER = "no index", "index"
 _STEPS = {_BEFORE: "Without the index", _AFTER: "With the index"}
-_MIN_CLEAR_RATIO = 1.5  # On the example, single pairs of equal loads have differed by up to 44 %.
 # `Parallel Seq Scan on users` or `Bitmap Index Scan on users_names`, or `Index Scan using users_pkey`
 _SCAN = re.compile(r"(?:Parallel )?(?:Seq|Bitmap Index|Index|Index Only) Scan(?: Backward)? (?:on|using) \S+")
 
@@ -75,7 +74,7 @@ def build_finding(runs: Mapping[str, Sequence[Run]], plans: Mapping[str, str]) -
         "Latency": _describe_latency(pairs[-1]) if pairs else "",
         "Overload": _describe_overload(runs),
         "Plan": _describe_plans(plans[_BEFORE], plans[_AFTER]),
-        "Comparison": "Each figure comes from one load, so it has no confidence interval.",
+        "Comparison": "Each figure comes from one load, without a confidence interval: a ratio near 1 may be noise.",
         "Warnings": " ".join(text[0].upper() + text[1:] for text in _list_warnings(others, overloaded)),
     }
     return lab_report.build_finding_list(lines, others, _answer(pairs))
@@ -96,18 +95,13 @@ def _pair_valid_loads(before: Sequence[Run], after: Sequence[Run]) -> list[_Pair
 
 
 def _answer(pairs: Sequence[_Pair]) -> str:
+    """Give the figures at the most users, and no verdict: single loads have no confidence interval."""
     if not pairs:
         return "The loads give no ratio, because at each number of users, one of the two had too many failed requests."
     pair = pairs[-1]
     before, after = map(format_number, pair.read_figures("requests_per_s"))
-    change = f"from {before} to {after} requests per second"
-    if pair.ratio >= _MIN_CLEAR_RATIO:
-        effect = f"raised the search's throughput {format_number(pair.ratio, 2)} times, {change}"
-    elif pair.ratio <= 1 / _MIN_CLEAR_RATIO:
-        effect = f"lowered the search's throughput, {change}"
-    else:
-        effect = f"made no clear difference to the search's throughput, which went {change}"
-    return f"With {_name_users(pair.users)}, the index {effect}."
+    change = f"{format_number(pair.ratio, 2)}, from {before} to {after} requests per second"
+    return f"With {_name_users(pair.users)}, the index multiplied the search's throughput by {change}."
 
 
 def _describe_ratios(pairs: Sequence[_Pair]) -> str:

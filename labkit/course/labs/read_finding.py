@@ -58,11 +58,11 @@ def describe_reads(
         return Finding("No valid run compares the primary alone with the replicas.", {})
     with_quota = [move for move in moves if read_sentences.get_main_comparison_cpu_limit(move.before.run)]
     main = [move for move in moves if move not in with_quota]
+    has_all_queries = not any(run.answer.problems for run in name_runs(runs).values())
+    verdict = doubt or describe_verdict(main, with_quota, has_all_queries=has_all_queries)
     if not main:
         main, with_quota = with_quota, []
-    has_all_queries = not any(run.answer.problems for run in name_runs(runs).values())
     limits = {move.name: limit for move in main if (limit := _find_limit(move))}
-    verdict = doubt or describe_verdict(main, with_quota, has_all_queries=has_all_queries)
     answer = "; ".join(filter(None, [read_sentences.describe_generator_limit(limits), verdict]))
     sentences = {
         "Primary": [_describe_primary_resources(main[0]), _describe_disk_reads(main)],
@@ -100,7 +100,7 @@ def _describe_throughput(moves: Sequence[ReadMove], limits: Mapping[str, Saturat
     rows = [move.compare("requests_per_s") for move in moves]
     with_interval, sentences = [row for row in rows if row.low is not None], []
     if with_interval and not has_moved:
-        sentences = [f"The rate {read_sentences.describe_changes_by_verdict(with_interval, is_named=len(rows) > 1)}."]
+        sentences = [f"The rate {paired_changes.describe_changes_by_verdict(with_interval, is_named=len(rows) > 1)}."]
     elif with_interval:
         sentences = read_sentences.describe_throughput(
             moves[0].before.run, with_interval, limits, is_named=len(rows) > 1
@@ -109,19 +109,17 @@ def _describe_throughput(moves: Sequence[ReadMove], limits: Mapping[str, Saturat
         sentences = [read_sentences.describe_each_limit(limits)]
     if without_interval := [row for row in rows if row.low is None]:
         figures = read_latency.describe_figures(without_interval, " per second")
-        sentences.insert(0, f"Reads {figures}; without a confidence interval, that may be noise.")
+        sentences.insert(0, f"Reads {figures}; without a confidence interval, that is inconclusive.")
     return sentences
 
 
 def _describe_quota(move: ReadMove, *, is_named: bool) -> str:
     """Describe the replicas' throughput against the primary's, with the quota that each server had."""
-    row, query = move.compare("requests_per_s"), "" if move.workload == INLINE_SCRIPT_NAME else f"{move.workload} "
+    query = "" if move.workload == INLINE_SCRIPT_NAME else move.workload
     start = f"In “{move.name}”, with" if is_named or not query else "With"
-    start += f" {read_sentences.get_main_comparison_cpu_limit(move.before.run):g} cores per server,"
-    if row.verdict == "higher":
-        return f"{start} the replicas served {1 + (row.change or 0.0):.1f} times as many {query}reads as the primary."
-    change = "" if row.low is None or row.change is None else f" ({format_relative_change(row.change)})"
-    return f"{start} {query}throughput {paired_changes.choose_verb_for_change(row)}{change}."
+    cpus = read_sentences.get_main_comparison_cpu_limit(move.before.run)
+    result = read_sentences.describe_quota_change(move.compare("requests_per_s"), query)
+    return f"{start} {cpus:g} cores per server, {result}."
 
 
 def _describe_primary_resources(move: ReadMove) -> str:
@@ -222,8 +220,8 @@ def _build_bar(label: str, tone: Tone, baseline: ComparedLoad, load: ComparedLoa
     if load is baseline or not baseline.is_valid or not baseline.request_figures[metric] > 0:
         return Bar(label, load.request_figures[metric], tone=tone)
     change = estimate_change(baseline, load, metric)
-    bar = Bar(label, change.after, small=format_relative_change(change.relative), tone=tone)
+    bar = Bar(label, change.other, small=format_relative_change(change.relative), tone=tone)
     if change.interval:
-        low, high = (change.before * (1 + limit) for limit in change.interval)
+        low, high = (change.baseline * (1 + limit) for limit in change.interval)
         return replace(bar, low=low, high=high)
     return bar

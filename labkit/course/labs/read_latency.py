@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from labkit._internal.number_formatting import format_number, format_percent, join_with_and
 from labkit.analysis.frames.compared_loads import ComparedLoad, find_measured_blocks
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.analysis.summaries import read_sentences
+from labkit.analysis.summaries import paired_changes
 from labkit.analysis.summaries.latency_changes import find_policy_behind_p99
 from labkit.course.labs.read_moves import ReadMove
 from labkit.results.schema.answer import KeyFigure
@@ -17,19 +17,15 @@ from labkit.results.schema.answer import KeyFigure
 def describe_latency(moves: Sequence[ReadMove]) -> str:
     """Give the changes of the median and of p99, a cause that the runs show, and the share of waiting."""
     medians, tails = ([move.compare(metric) for move in moves] for metric in ("p50_ms", "p99_ms"))
-    median, tail = _describe_percentile(medians), _describe_percentile(tails)
-    changes = f"The median and p99 {median}." if median == tail else f"The median {median}; p99 {tail}."
+    changes = f"The median {_describe_percentile(medians)}; p99 {_describe_percentile(tails)}."
     return " ".join(filter(None, [changes, _describe_uneven_queues(moves), _describe_connection_wait(moves)]))
 
 
 def _describe_percentile(rows: Sequence[KeyFigure]) -> str:
-    """Return a predicate such as "rose for get-user (+59 %) and did not change significantly for search-users"."""
-    changed = [row for row in rows if row.significant_direction != "nothing"]
-    unchanged = [row for row in rows if row not in changed and row.low is not None]
-    parts = [read_sentences.describe_changes_by_verdict(changed, is_named=len(rows) > 1)] if changed else []
-    if unchanged:
-        names = "" if len(unchanged) == len(rows) else f" for {join_with_and(row.label for row in unchanged)}"
-        parts.append(f"did not change significantly{names}")
+    """Return a predicate such as "rose for get-user (+59 %) and was about the same for search-users (+1 %)"."""
+    parts = []
+    if with_interval := [row for row in rows if row.low is not None]:
+        parts.append(paired_changes.describe_changes_by_verdict(with_interval, is_named=len(rows) > 1))
     if without_interval := [row for row in rows if row.low is None]:
         parts.append(describe_figures(without_interval, " ms"))
     return " and ".join(parts)

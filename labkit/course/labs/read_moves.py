@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from labkit._internal.number_formatting import finite_or_none, format_quantity
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames import compared_loads
 from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.load_groups import LoadGroup
@@ -44,17 +44,8 @@ class ReadMove:
     def compare(self, metric: str) -> KeyFigure:
         """Return the change of a key of `METRIC_LABELS_AND_DIRECTIONS`. It may have no confidence interval."""
         measure, better = paired_changes.METRIC_LABELS_AND_DIRECTIONS[metric]
-        change = estimate_change(self.before, self.after, metric)
-        low, high = map(finite_or_none, change.interval) if change.interval else (None, None)
-        return KeyFigure(
-            label=self.name,
-            measure=measure,
-            before=finite_or_none(change.before),
-            value=finite_or_none(change.after),
-            change=finite_or_none(change.relative),
-            low=low,
-            high=high,
-            better=better,
+        return paired_changes.build_change_row(
+            self.name, measure, better, estimate_change(self.before, self.after, metric)
         )
 
     def read_primary(self, metric: str) -> tuple[float, float]:

@@ -1,46 +1,54 @@
-"""The answer in the finding of the reads: whether the reads moved to the replicas, and whether they got faster."""
+"""The answer in the finding of the reads: whether the reads moved to the replicas, and the verdict on their speed."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
 
+from labkit._internal.names import INLINE_SCRIPT_NAME
 from labkit._internal.number_formatting import join_with_and
 from labkit.analysis import frames
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.analysis.summaries import paired_changes, read_sentences
+from labkit.analysis.summaries import measures, paired_changes, read_sentences
 from labkit.course.labs.read_moves import ReadMove
+from labkit.results.schema.answer import KeyFigure
 
-_FASTER, _SLIGHTLY_FASTER = "{} got faster", "{} got slightly faster"
-_SLOWER, _SLIGHTLY_SLOWER = "{} got slower", "{} got slightly slower"
-_NOT_FASTER, _UNCLEAR = "{} did not get significantly faster", "it is unclear whether {} got faster"
-_GAINS = (_FASTER, _SLIGHTLY_FASTER)
-_OUTCOMES = (*_GAINS, _NOT_FASTER, _SLIGHTLY_SLOWER, _SLOWER, _UNCLEAR)
 _MOVED = "the reads moved to the replicas"
+_WITH_QUOTA = "with a CPU quota per server"
 
 
 def describe_verdict(moves: Sequence[ReadMove], with_quota: Sequence[ReadMove], *, has_all_queries: bool) -> str:
-    """Say in clauses whether the reads moved and got faster. Without `has_all_queries`, name each query."""
-    sentence, by_outcome = _describe_load(moves), group_by(moves, _judge_speed)
-    is_good_news = sentence == _MOVED
-    all_reads = "they" if is_good_news else "reads"
-    for outcome in (outcome for outcome in _OUTCOMES if outcome in by_outcome):
-        group = by_outcome[outcome]
-        is_about_all = has_all_queries and len(by_outcome) == 1
-        clause = outcome.format(all_reads if is_about_all else join_with_and(move.name for move in group))
-        if any(map(_has_contrary_median, group)):
-            clause += " (judged by throughput)"
-        if outcome not in _GAINS and _has_gain_with_quota(group, moves, with_quota):
-            clause += ", except with a CPU quota per server"
-        sentence += f", {'and' if is_good_news == (outcome in _GAINS) else 'but'} {clause}"
-        is_good_news = outcome in _GAINS
+    """Say in clauses whether the reads moved, and give the verdicts in the words of the finding's lines.
+
+    `moves` had no CPU quota. If there are any, only the significant gains among `with_quota` are named. Without
+    `has_all_queries`, each verdict names its queries.
+    """
+    main = moves or with_quota
+    load, rows = _describe_load(main), [_compare_speed(move) for move in main]
+    has_gain = any(map(_is_gain, rows))
+    conjunction = "and" if has_gain == (load == _MOVED) else "but"
+    has_one_verdict = len({(row.measure, row.verdict) for row in rows}) == 1
+    speed = _describe_verdicts(rows, is_named=not (has_all_queries and has_one_verdict))
+    if not moves:
+        return f"{load}, {conjunction} {_WITH_QUOTA}, {speed}"
+    sentence = f"{load}, {conjunction} {speed}"
+    if gains := list(filter(_is_gain, map(_compare_speed_with_quota, with_quota))):
+        sentence += f"; {_WITH_QUOTA}, {_describe_verdicts(gains, is_named=True)}"
     return sentence
 
 
-def _has_gain_with_quota(group: Sequence[ReadMove], moves: Sequence[ReadMove], with_quota: Sequence[ReadMove]) -> bool:
-    """Return whether a quota sped up a workload that occurs only in `group`. All scripts share one workload name."""
-    only_in_group = {move.workload for move in group} - {move.workload for move in moves if move not in group}
-    return any(move.workload in only_in_group and _judge_speed(move) in _GAINS for move in with_quota)
+def _describe_verdicts(rows: Sequence[KeyFigure], *, is_named: bool) -> str:
+    """Return a clause such as "throughput rose for get-user and fell for search-users". Gains come first."""
+    clauses = []
+    gains_first = sorted(rows, key=lambda row: not _is_gain(row))
+    for measure, of_measure in group_by(gains_first, lambda row: row.measure).items():
+        predicates = []
+        for verb, group in group_by(of_measure, paired_changes.choose_verb_for_change).items():
+            names = join_with_and(dict.fromkeys(row.label for row in group))
+            predicates.append(f"{verb} for {names}" if is_named else verb)
+        noun = "the median latency" if measure == measures.P50 else "throughput"
+        clauses.append(f"{noun} {join_with_and(predicates)}")
+    return ", and ".join(clauses)
 
 
 def _describe_load(moves: Sequence[ReadMove]) -> str:
@@ -58,17 +66,16 @@ def _describe_load(moves: Sequence[ReadMove]) -> str:
     return _MOVED
 
 
-def _judge_speed(move: ReadMove) -> str:
-    """Return one of `_OUTCOMES`. At a fixed request rate, throughput cannot change, so the median latency decides."""
-    row = move.compare("p50_ms" if frames.is_open(move.before.run) else "requests_per_s")
-    if row.significant_direction == "better":
-        return _SLIGHTLY_FASTER if row.is_slight else _FASTER
-    if row.significant_direction == "worse":
-        return _SLIGHTLY_SLOWER if row.is_slight else _SLOWER
-    return _UNCLEAR if paired_changes.is_too_uncertain(row) else _NOT_FASTER
+def _compare_speed(move: ReadMove) -> KeyFigure:
+    """Compare the throughput. At a fixed request rate it cannot change, so compare the median latency."""
+    return move.compare("p50_ms" if frames.is_open(move.before.run) else "requests_per_s")
 
 
-def _has_contrary_median(move: ReadMove) -> bool:
-    """Return whether the median latency gives another answer than throughput, as uneven queues can make it do."""
-    direction = move.compare("p50_ms").significant_direction
-    return direction != "nothing" and (direction == "better") != (_judge_speed(move) in _GAINS)
+def _compare_speed_with_quota(move: ReadMove) -> KeyFigure:
+    """Label the change with its query, because the run's name mentions the quota. Unnamed scripts share a workload."""
+    label = f"“{move.name}”" if move.workload == INLINE_SCRIPT_NAME else move.workload
+    return _compare_speed(move).with_changes(label=label)
+
+
+def _is_gain(row: KeyFigure) -> bool:
+    return row.significant_direction == "better"

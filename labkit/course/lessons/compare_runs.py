@@ -112,7 +112,7 @@ def _answer_first_pair_difference(a: RunGroup, b: RunGroup) -> MeasuredAnswer:
 
 def _answer_whether_difference_is_significant(a: RunGroup, b: RunGroup) -> MeasuredAnswer:
     comparison = run_comparison.summarize_comparison(a, b)
-    if comparison.short == "cannot tell":
+    if comparison.short == run_comparison.INCONCLUSIVE:
         return MeasuredAnswer(_NO, f"{comparison.heading} That is no proof that A and B are the same.")
     if all(row.significant_direction == "nothing" for row in comparison.rows):
         rule = "A difference counts only if it stands out from the noise between identical runs."

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from labkit._internal.number_formatting import format_duration, format_value_interval, join_with_and
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries import paired_changes
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.quorum_commit import findings
 from labkit.experiments.quorum_commit.findings import BASELINE_SETTING
+from labkit.results.schema.answer import judge_change
 from labkit.results.store import Run
 
 _MODES, _ALL, _NONE = ("FIRST 1", "ANY 1", "ANY 2"), "all three", "none"
@@ -22,13 +22,13 @@ def _answer_sync_latency_ratio(run: Run) -> MeasuredAnswer:
             None, f"Too little data: run three rounds of `{BASELINE_SETTING}` and a synchronous mode."
         )
     interval = format_value_interval(step.low, step.high)
-    verdict = paired_changes.classify_change(step.ratio - 1, step.low - 1, step.high - 1)
+    verdict = judge_change(step.ratio - 1, step.low - 1, step.high - 1)
     if verdict == "inconclusive":
         return MeasuredAnswer(None, f"The rounds vary too much: synchronous commits took {interval} times as long.")
     local_latency, sync_latency = (
         format_duration(findings.latency_by_setting(run)[name]) for name in (BASELINE_SETTING, step.after)
     )
-    remark = "" if verdict in ("up", "down") else f", {verdict}"
+    remark = "" if verdict in ("higher", "lower") else f", {verdict}"
     return MeasuredAnswer(
         step.ratio,
         f"Commit latency went from {local_latency} to {sync_latency} with `{step.after}`{remark} "

@@ -17,7 +17,7 @@ from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.host_cpu import name_other_programs, pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.summaries import paired_changes
-from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, is_too_wide_to_grade
 from labkit.results.schema.answer import KeyFigure
 from labkit.results.store import Run
 
@@ -42,13 +42,13 @@ def _answer_replica_speedup(run: Run) -> MeasuredAnswer:
     if row.change is None or row.low is None or row.high is None:
         return MeasuredAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
     between = f"between {format_number(1 + row.low, 3, math.floor)} and {format_number(1 + row.high, 3, math.ceil)}"
-    if paired_changes.is_too_uncertain(row):
+    if is_too_wide_to_grade(row):
         return MeasuredAnswer(
             None, f"The measurements vary too much: the replicas served anywhere {between} times as much."
         )
     rates = f"The primary alone served {format_number(row.before)} reads a second"
     rates += f", the replicas {format_number(row.value)}"
-    if row.is_slight or row.is_about_the_same:
+    if row.substantial_direction == "nothing":
         rates += f": {row.verdict}"
     return MeasuredAnswer(1 + row.change, f"{rates}. The true factor is probably {between}.")
 

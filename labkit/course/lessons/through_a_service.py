@@ -8,7 +8,7 @@ from labkit._internal.number_formatting import format_duration, format_number, f
 from labkit.analysis.charts import Chart
 from labkit.analysis.formatting import format_row_interval
 from labkit.analysis.summaries import paired_changes
-from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, is_too_wide_to_grade
 from labkit.experiments.service import mutex_cost, request_breakdown, summary
 from labkit.experiments.service.findings import PRIMARY, REPLICAS
 from labkit.results.store import Run
@@ -36,7 +36,7 @@ def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
 
 def _answer_replica_throughput_gain(run: Run) -> MeasuredAnswer:
     row = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, "requests_per_s")[0]
-    if row.change is None or paired_changes.is_too_uncertain(row):
+    if row.change is None or is_too_wide_to_grade(row):
         return MeasuredAnswer(None, "The rounds vary too much.")
     before, after = format_number(row.before), format_number(row.value)
     text = f"The primary alone served {before} requests a second, the replicas {after}"

@@ -10,7 +10,7 @@ from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.summaries import paired_changes
-from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, is_too_wide_to_grade
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import KeyFigure
 from labkit.results.store import Run
@@ -38,11 +38,13 @@ def _describe_speedup(row: KeyFigure, if_gain: str, if_no_gain: str) -> Measured
     if row.change is None or row.low is None or row.high is None:
         return MeasuredAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
     between = f"between {format_number(1 + row.low, 2, math.floor)} and {format_number(1 + row.high, 2, math.ceil)}"
-    if paired_changes.is_too_uncertain(row):
+    if is_too_wide_to_grade(row):
         return MeasuredAnswer(
             None, f"The measurements vary too much: the replicas served anywhere {between} times as much."
         )
     rates = f"From {format_number(row.before)} to {format_number(row.value)} reads a second"
+    if row.substantial_direction == "nothing":
+        rates += f": {row.verdict}"
     explanation = if_gain if row.substantial_direction == "better" else if_no_gain
     return MeasuredAnswer(1 + row.change, f"{rates}; the true factor is probably {between}. {explanation}")
 

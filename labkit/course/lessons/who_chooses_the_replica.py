@@ -14,11 +14,11 @@ from labkit._internal.number_formatting import (
 from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts
 from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries import paired_changes
-from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
+from labkit.course.runtime.lesson_spec import MAX_GRADED_LIMIT, Lesson, MeasuredAnswer, Question
 from labkit.experiments.routing.failure_stats import describe_failure, summarize_failure_trials
 from labkit.experiments.routing.route_costs import cost_per_route, is_balancer
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
+from labkit.results.schema.answer import judge_change
 from labkit.results.store import Run
 
 _YES, _NO = "yes, soon", "no"
@@ -58,15 +58,15 @@ def _answer_balancer_throughput(run: Run) -> MeasuredAnswer:
     if (row := next((row for row in iter_rows(equal_replicas) if is_balancer(row.route)), None)) is None:
         return MeasuredAnswer(None, "The run tested no balancer. `labkit doctor` says how to install one.")
     low, high = row.relative_low, row.relative_high
-    if math.isnan(low) or (low < 0 < high and max(-low, high) > paired_changes.INCONCLUSIVE_GAIN):
+    if math.isnan(low) or (low < 0 < high and max(-low, high) > MAX_GRADED_LIMIT):
         return MeasuredAnswer(None, "The rounds vary too much.")
     interval = format_change_interval(low, high)
     change = f"{format_relative_change(row.relative)} (95 % CI: {interval} %)"
-    verdict = paired_changes.classify_change(row.relative, low, high)
-    if verdict not in ("up", "down"):
+    verdict = judge_change(row.relative, low, high)
+    if verdict not in ("higher", "lower"):
         return MeasuredAnswer(100 * (1 + row.relative), f"{row.route} against round-robin: {change}, {verdict}.")
     text = f"{row.route} changed the reads per second by {change}."
-    cause = " Each request passes through one more program, which needs CPU too." if verdict == "down" else ""
+    cause = " Each request passes through one more program, which needs CPU too." if verdict == "lower" else ""
     return MeasuredAnswer(100 * (1 + row.relative), text + cause)
 
 

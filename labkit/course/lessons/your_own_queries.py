@@ -11,7 +11,7 @@ from labkit.analysis.formatting import format_row_interval
 from labkit.analysis.summaries import paired_changes
 from labkit.analysis.summaries.explain_diagnosis import TimingDiagnosis, list_scan_types
 from labkit.course.lessons.read_scaling import build_speedup_chart
-from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, is_too_wide_to_grade
 from labkit.experiments.read_scaling.findings import diagnose_explained_statements
 from labkit.loadgen.workloads.script import builtin_scripts
 from labkit.results.store import Run
@@ -24,7 +24,7 @@ def _answer_relative_throughput(run: Run) -> MeasuredAnswer:
     if frames.is_open(run):
         return MeasuredAnswer(None, "At a fixed rate both arms have the same throughput: compare their latencies.")
     row = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
-    if row.change is None or paired_changes.is_too_uncertain(row):
+    if row.change is None or is_too_wide_to_grade(row):
         return MeasuredAnswer(None, "The rounds vary too much.")
     rates = f"The primary alone served {format_number(row.before)} requests a second, the replicas"
     rates += f" {format_number(row.value)}"

@@ -12,6 +12,10 @@ from labkit.errors import BadInput
 from labkit.experiments import catalogue, quick_preset
 from labkit.kit.parameters.server_parameters import ServerParameters
 from labkit.results.schema import Scalar
+from labkit.results.schema.answer import KeyFigure
+
+MAX_GRADED_LIMIT = 0.3
+"""A guess is not graded against an inconclusive change whose confidence interval reaches this share."""
 
 
 @dataclass(frozen=True)
@@ -23,6 +27,11 @@ class MeasuredAnswer:
 
     value: float | str | None
     explanation: str
+
+
+def is_too_wide_to_grade(row: KeyFigure) -> bool:
+    """Return whether a change of throughput is inconclusive, and its interval is also too wide to grade a guess."""
+    return row.verdict == "inconclusive" and (row.high is None or row.high >= MAX_GRADED_LIMIT)
 
 
 @dataclass(frozen=True)

@@ -16,6 +16,7 @@ from labkit.analysis.frames.measured_blocks import (
 )
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
+from labkit.analysis.statistics.change import COMPARISON_COLUMNS
 from labkit.errors import RunUnreadable
 from labkit.results.checkers.arm_comparisons import CLOSED_LOOP as CLOSED_LOOP  # re-exported for report.md
 from labkit.results.checkers.arm_comparisons import OPEN_LOOP, SELF_COMPARISON
@@ -147,4 +148,4 @@ def compare_server_with_itself(run: Run, metric: str = "requests_per_s") -> pd.D
         before, after = (blocks[i * pairs : (i + 1) * pairs] for blocks in blocks_by_arm.values())
         (row,) = compare.compare_paired_blocks(before, after, [metric])
         rows.append({"comparison": i, **row, "differs": row["relative_low"] > 0 or row["relative_high"] < 0})
-    return pd.DataFrame(rows, columns=["comparison", "metric", *compare.COMPARISON_COLUMNS, "differs"])
+    return pd.DataFrame(rows, columns=["comparison", "metric", *COMPARISON_COLUMNS, "differs"])

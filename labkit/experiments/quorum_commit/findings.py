@@ -11,9 +11,9 @@ from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.summaries import paired_changes
 from labkit.errors import RunUnreadable
 from labkit.results.schema import QuorumCommitBlock
+from labkit.results.schema.answer import judge_change
 from labkit.results.store import Run
 
 _DATA_LOSS_BY_LEVEL: dict[SyncCommitLevel, tuple[str, str, str, str]] = {
@@ -121,11 +121,11 @@ def tabulate_latency_cost_per_level(run: Run) -> pd.DataFrame:
 def _describe_slowdown(ratio: float, low: float, high: float) -> str:
     if np.isnan(low):
         return "too few rounds"
-    verdict = paired_changes.classify_change(ratio - 1, low - 1, high - 1)
+    verdict = judge_change(ratio - 1, low - 1, high - 1)
     answers = {
-        "up": "yes",
+        "higher": "yes",
         "slightly higher": "slightly",
-        "down": "no, faster",
+        "lower": "no, faster",
         "slightly lower": "no, slightly faster",
     }
     return answers.get(verdict, verdict)

@@ -27,7 +27,7 @@ from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.quorum_commit import findings
 from labkit.experiments.quorum_commit.findings import BASELINE_SETTING
-from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE, Answer, FollowUp, KeyFigure
+from labkit.results.schema.answer import Answer, FollowUp, KeyFigure, judge_change
 from labkit.results.store import Run
 
 QUESTION = "What does it cost to wait for a replica?"
@@ -135,7 +135,7 @@ def _select_summary_rows(run: Run, rows: Sequence[KeyFigure]) -> tuple[KeyFigure
 def _build_costliest_level_follow_up(run: Run) -> FollowUp:
     steps = list(iter_rows(findings.latency_cost_per_level(run)))
     text = "No step from one level to the next has a significant cost of at least 10 %."
-    if costly := [step for step in steps if step.low > 1 and step.ratio - 1 >= MIN_SUBSTANTIAL_CHANGE]:
+    if costly := [step for step in steps if judge_change(step.ratio - 1, step.low - 1, step.high - 1) == "higher"]:
         step = max(costly, key=lambda step: step.ratio)
         text = (
             f"From {step.before} to {step.after} a commit takes "

@@ -44,15 +44,15 @@ from labkit.experiments.read_consistency.policy_stats import (
     sum_anomaly_counts,
 )
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
-from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
+from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure, judge_change
 from labkit.results.store import Run
 
 _STALE_OWN_WRITE: Anomaly = "stale-own-write"
 _LONG_FORK: Anomaly = "long-fork"
 _REMOTE_APPLY = "remote-apply"
 _LONG_FORK_VERDICTS = {
-    "up": "long forks were more frequent than with",
-    "down": "long forks were rarer than with",
+    "higher": "long forks were more frequent than with",
+    "lower": "long forks were rarer than with",
     "slightly higher": "long forks were slightly more frequent than with",
     "slightly lower": "long forks were slightly rarer than with",
     "about the same": "long forks were about as frequent as with",
@@ -313,7 +313,7 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
     ratio, low, high = compute_anomaly_rate_ratio(pairs, _LONG_FORK)
     if np.isnan(low):
         return [f"{_REMOTE_APPLY} against {ROUND_ROBIN}: {paired_changes.explain_no_interval(len(pairs))}"]
-    verdict = _LONG_FORK_VERDICTS[paired_changes.classify_change(ratio - 1, low - 1, high - 1)]
+    verdict = _LONG_FORK_VERDICTS[judge_change(ratio - 1, low - 1, high - 1)]
     before, after = pairs[0]
     difference = f"{before.levels[0]} → {after.levels[0]}"
     # Compare only how many replicas a commit waits for (k). FIRST k and ANY k are the same if k covers all replicas.

@@ -40,14 +40,17 @@ def rewrite_summary(run: Run, summary: Answer, throughput: Sequence[KeyFigure]) 
     if (quota_row := _build_cpu_quota_row(run)) is None:
         return summary.model_copy(update={"says": says, "adds": " ".join(adds)})
     rows = (*throughput, quota_row, *summary.rows[len(throughput) :])
-    adds.append(read_sentences.describe_cpu_quota_result(quota_row, is_named=len(throughput) > 1))
+    query = paired_changes.get_subject(quota_row) if len(throughput) > 1 else ""
+    adds.append(f"With a CPU quota per server, {read_sentences.describe_quota_change(quota_row, query)}.")
     follow_ups = tuple(
         follow_up
         if follow_up.command
         else follow_up.with_changes(question=follow_up.question.replace("?", " without a quota?"))
         for follow_up in summary.next
     )
-    short = summary.short if quota_row.change is None else f"{summary.short}; {1 + quota_row.change:.1f} × with a quota"
+    short = summary.short
+    if quota_row.change is not None and quota_row.significant_direction != "nothing":
+        short += f"; {1 + quota_row.change:.1f} × with a quota"
     changes = {"says": says, "adds": " ".join(adds), "rows": rows, "next": follow_ups, "short": short}
     return summary.model_copy(update=changes)
 

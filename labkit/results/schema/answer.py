@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Literal
 
 from labkit.results.schema.base import StoredModel
@@ -31,6 +32,23 @@ STALE_LAG_S = 10.0
 """A replica that serves reads with a higher lag gets a warning."""
 
 
+def judge_change(relative: float | None, low: float | None, high: float | None) -> ChangeVerdict:
+    """Return the verdict on a relative change with the limits of its 95 % CI. None and NaN mean unknown.
+
+    Every sentence, colour and table that judges a change uses this verdict. docs/statistics.md defines the words.
+    """
+    if relative is None or low is None or high is None or math.isnan(relative + low + high):
+        return "inconclusive"
+    is_small = abs(relative) < MIN_SUBSTANTIAL_CHANGE
+    if low > 0:
+        return "slightly higher" if is_small else "higher"
+    if high < 0:
+        return "slightly lower" if is_small else "lower"
+    if is_small and max(-low, high) <= ABOUT_THE_SAME_LIMIT:
+        return "about the same"
+    return "inconclusive"
+
+
 class KeyFigure(StoredModel):
     """A measured value that supports a run's conclusion. None means unknown, and integers are counts."""
 
@@ -50,28 +68,20 @@ class KeyFigure(StoredModel):
     @property
     def significant_direction(self) -> Literal["better", "worse", "nothing"]:
         """The direction of the change: `better` or `worse` if it is statistically significant, else `nothing`."""
-        if self.before is None or self.low is None or self.high is None or not self.better:
+        if not self.better or self.verdict in ("about the same", "inconclusive"):
             return "nothing"
-        if self.low <= 0 <= self.high:
-            return "nothing"
-        return "better" if (self.low > 0) == (self.better == "more") else "worse"
+        has_risen = self.verdict in ("higher", "slightly higher")
+        return "better" if has_risen == (self.better == "more") else "worse"
 
     @property
     def substantial_direction(self) -> Literal["better", "worse", "nothing"]:
         """The `significant_direction` if the change is at least 10 %, else `nothing`. Conclusions use this."""
-        return self.significant_direction if abs(self.change or 0.0) >= MIN_SUBSTANTIAL_CHANGE else "nothing"
+        return "nothing" if self.is_slight else self.significant_direction
 
     @property
     def verdict(self) -> ChangeVerdict:
         """How `value` compares with `before`. The row's sentence and its colour both use this verdict."""
-        if self.change is None or self.low is None or self.high is None:
-            return "inconclusive"
-        is_small = abs(self.change) < MIN_SUBSTANTIAL_CHANGE
-        if self.low > 0:
-            return "slightly higher" if is_small else "higher"
-        if self.high < 0:
-            return "slightly lower" if is_small else "lower"
-        return "about the same" if is_small and max(-self.low, self.high) <= ABOUT_THE_SAME_LIMIT else "inconclusive"
+        return judge_change(self.change, self.low, self.high)
 
     @property
     def is_slight(self) -> bool:

@@ -93,7 +93,7 @@ def test_two_backends_need_no_first_loads_and_give_the_finding_the_table_and_the
             change = table.loc[(query, "requests", metric), "change"].partition(" (")[0]
             assert f"for {query} ({change})" in reads.finding.lines[label]
         assert [axes.get_title().removeprefix(f"{query}, ") for axes in figure.axes[:2]] == ["before", "after"]
-    assert "got slower" in finding
+    assert "throughput fell" in finding
     assert "took turns" in finding
     assert not re.search("drift|other conditions|served get-user", finding)
     assert reads.tabulate_scans().to_numpy().tolist() == [[0, 100]] * 2

@@ -147,14 +147,14 @@ def test_noise_between_runs_is_reported_as_inconclusive(runs_at: RunsAt) -> None
         runs_at((500.0, 325.0, 450.0), 3, 0), runs_at((350.0, 500.0, 400.0), 3, 10)
     )
     assert (found.says, {row.significant_direction for row in found.rows}) == ("Inconclusive.", {"nothing"})
-    assert "is between" in found.adds
+    assert found.adds.startswith("The change in throughput is")
 
 
-def test_equal_runs_show_no_significant_difference_with_an_upper_bound(sides: list[list[Run]], runs_at: RunsAt) -> None:
+def test_equal_runs_are_about_the_same_within_a_stated_interval(sides: list[list[Run]], runs_at: RunsAt) -> None:
     found = run_comparison.summarize_comparison(sides[0], runs_at(BASELINE_RATES, 2, 10), ["requests_per_s"])
-    assert found.says == "No significant difference."
-    under = float(found.adds.split()[-2]) / 100
-    assert all(-under <= row.low <= 0 <= row.high <= under for row in found.rows)
+    assert found.says == "About the same."
+    low, high = (float(limit) / 100 for limit in re.search(r"CI −([\d.]+) … \+([\d.]+)", found.adds).groups())
+    assert all(-low <= row.low <= 0 <= row.high <= high for row in found.rows)
 
 
 @pytest.fixture(scope="module")

@@ -96,7 +96,7 @@ def test_different_numbers_of_users_are_not_repetitions(record):
     assert (rows["vus"].tolist(), set(rows["unit"])) == ([1, 2, 4], {"round"})
     assert (rows["relative_low"] > 1).all()
     answer = json.loads(run_command(before, after, "--json", "--no-report"))["answer"]
-    assert (answer["short"], answer["doubts"]) == ("cannot tell", [])
+    assert (answer["short"], answer["doubts"]) == ("inconclusive", [])
     assert len(labkit.tables.two_runs(before, after).xs("requests/s", level=2)) == 3
     assert len(labkit.expect(after, f"2 users: {GAIN}", against=before).rows) == 1
     assert len(labkit.expect(after, "p50 < 1 s").rows) == 3

@@ -75,9 +75,9 @@ def test_pairing_cancels_drift_and_the_notes_name_the_kind_of_interval(measure):
         estimate_change(*LoadComparison(runs, paired=paired).groups[0].loads, "requests_per_s")
         for paired in (False, True)
     )
-    assert (unpaired.verdict, paired.verdict) == ("not significant", "significant")
+    assert (unpaired.verdict, paired.verdict) == ("inconclusive", "higher")
     before, after = (np.array([run.table()["requests_per_s"].item() for run in runs[title]]) for title in runs)
-    assert (paired.before, paired.after) == pytest.approx((before.mean(), after.mean()))
+    assert (paired.baseline, paired.other) == pytest.approx((before.mean(), after.mean()))
     low, high = np.exp(scipy.stats.ttest_rel(np.log(after), np.log(before)).confidence_interval()) - 1
     assert paired.interval == pytest.approx((low, high), abs=0.015)
     assert "unpaired runs" in notes_of(runs)

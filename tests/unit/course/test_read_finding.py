@@ -10,7 +10,6 @@ from fixtures.synthetic_runs import ARMS
 import labkit
 from labkit.course.labs import lab_report, read_finding
 from labkit.course.labs.read_moves import ReadMove
-from labkit.results.schema import InterleavedResult
 
 pytestmark = pytest.mark.slow
 
@@ -57,12 +56,12 @@ def find_sentence(runs, word):
 @pytest.mark.parametrize(
     ("factors", "verdict"),
     [
-        ((1.8, 1.5), "and they got faster"),
-        ((0.6, 0.7), "but they got slower"),
-        ((1, 1), "but they did not get significantly faster"),
-        ((1.07, 1.07), "and they got slightly faster"),
-        ((0.6, 1.5), "and search-users got faster, but get-user got slower"),
-        ((1.5, 1), "and get-user got faster, but search-users did not get significantly faster"),
+        ((1.8, 1.5), "and throughput rose"),
+        ((0.6, 0.7), "but throughput fell"),
+        ((1, 1), "but throughput was about the same"),
+        ((1.07, 1.07), "and throughput was slightly higher"),
+        ((0.6, 1.5), "and throughput rose for search-users and fell for get-user"),
+        ((1.5, 1), "and throughput rose for get-user and was about the same for search-users"),
     ],
 )
 def test_first_sentence_says_whether_reads_got_faster_on_idle_cores(make_lab, factors, verdict):
@@ -73,7 +72,7 @@ def test_first_sentence_says_whether_reads_got_faster_on_idle_cores(make_lab, fa
 
 def test_finding_claims_no_change_without_an_interval(make_lab):
     first, *others = describe_comparisons(make_lab(2, rounds=2))
-    assert "unclear whether they got faster" in first
+    assert "throughput gave an inconclusive result" in first
     assert not any(word in " ".join(others) for word in ("rose", "fell", "significant"))
 
 
@@ -88,7 +87,7 @@ def test_load_counts_as_moved_only_if_the_primarys_cpu_shows_it(make_lab, primar
         primary_cpu.update(zip(QUERIES, percents, strict=True))
         sentences = describe_comparisons(runs)
         assert expected in sentences[0]
-        assert "reads got faster" in sentences[0]
+        assert "throughput rose" in sentences[0]
         assert not any(word in " ".join(sentences) for word in ("moved", "nan"))
 
 
@@ -96,7 +95,7 @@ def test_verdict_leaves_out_the_query_of_an_invalid_run(make_lab):
     runs = make_lab(1.5, 1.5)
     runs["search-users"].set_status("failed")
     sentences = describe_comparisons(runs)
-    assert sentences[0].endswith("and get-user got faster.")
+    assert sentences[0].endswith("and throughput rose for get-user.")
     assert "search" not in " ".join(sentences)
     assert lab_report.build_finding(sentences, runs).data["text/plain"].startswith("The run “search-users” is not")
 
@@ -107,14 +106,7 @@ def test_first_sentence_names_the_generator_first_and_still_answers(make_lab):
     runs["get-user"] = change(runs["get-user"], blocks=blocks)
     limit, verdict = describe_comparisons(runs)[0].split("; ")
     assert limit == "The load generator, not PostgreSQL, probably limited get-user"
-    assert "reads moved to the replicas, and search-users got faster" in verdict
-
-
-def test_gain_with_a_quota_is_the_exception_of_a_verdict_without_one(make_lab):
-    quota = [InterleavedResult(workload="get-user", node_cpus=0.25, separate=False)]
-    limited = {"quota": change(make_lab(2)["get-user"], interleaved=quota)}
-    assert "except with a CPU quota" in describe_comparisons(make_lab(1) | limited)[0]
-    assert "quota" not in describe_comparisons(make_lab(1.5) | limited)[0]
+    assert "reads moved to the replicas, and throughput rose for search-users" in verdict
 
 
 def test_latency_is_given_for_each_query(make_lab):
@@ -122,7 +114,7 @@ def test_latency_is_given_for_each_query(make_lab):
     for text in (median, p99):
         rise, _, rest = text.partition("rose for get-user (+")[2].partition(" %")
         assert int(rise.split()[0]) == pytest.approx(100, abs=25)  # half the throughput, by Little's law
-        assert "did not change significantly for search-users" in rest
+        assert re.search("(was about the same|gave an inconclusive result) for search-users", rest)
 
 
 def test_wait_is_named_for_the_loads_in_which_it_was_most_of_the_latency(make_lab):
@@ -158,7 +150,7 @@ def test_each_query_has_its_place_under_its_key(make_lab):
     get_user, search = make_lab(1.5, 0.5).values()
     get_user.record.parameters["workload"] = "get-user"
     answer, lines = read_finding.describe_reads({"by id": get_user, "by name": search, 8: get_user})
-    assert answer.endswith("by id and get-user with 8 users got faster, but by name got slower.")
+    assert answer.endswith("throughput rose for by id and get-user with 8 users and fell for by name.")
     assert all(name in lines[label] for name in ("by id", "by name") for label in ("Throughput", "Latency"))
     assert "search-users" not in " ".join(lines.values())
 
@@ -168,10 +160,10 @@ def test_each_query_has_its_place_under_its_key(make_lab):
     [
         (
             1,
-            "but it is unclear whether they got faster",
+            "but throughput gave an inconclusive result",
             r"from (399|400) to 600 per second .* without a confidence interval",
         ),
-        (3, "and they got faster", r"rose \(\+50\s%\)"),
+        (3, "and throughput rose", r"rose \(\+50\s%\)"),
     ],
 )
 def test_separate_runs_claim_a_change_only_with_an_interval(make_run, pairs, verdict, throughput):

@@ -78,7 +78,7 @@ def test_opening_gives_each_rows_verdict_and_says_whether_throughput_rose_and_wh
             result, cause = "The replicas raised throughput", "The limit was probably the machine's 2 cores"
             assert ("in part" in shared) == (verdicts[0] != verdicts[1])
         elif "inconclusive" in verdicts:
-            result, cause = "is unclear", "varied too much"
+            result, cause = "With the replicas, throughput", "The limit was probably the machine's 2 cores"
         elif "slightly higher" in verdicts and any("lower" in verdict for verdict in verdicts):
             result, cause = "was mixed", "probably because all servers share 2 busy cores"
         else:

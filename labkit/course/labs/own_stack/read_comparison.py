@@ -17,7 +17,8 @@ from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.compared_loads import ComparedLoad
 from labkit.analysis.frames.load_usage import list_load_usages
 from labkit.analysis.report.side_by_side_table import format_usage
-from labkit.analysis.summaries.load_comparison import IntervalKind, LoadComparison, estimate_change
+from labkit.analysis.statistics.change import IntervalKind
+from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
 from labkit.course.labs import read_finding
 from labkit.course.labs.own_stack import step_runs
 from labkit.course.labs.own_stack.quota_loads import get_quota
@@ -230,5 +231,5 @@ def _describe_change(name: str, before: ComparedLoad, after: ComparedLoad) -> st
     if not (before.is_valid and after.is_valid):
         return f"{name} has no valid comparison"
     change = estimate_change(before, after, "requests_per_s")
-    text = f"{name} went from {format_number(change.before)} to {format_number(change.after)} requests/s"
+    text = f"{name} went from {format_number(change.baseline)} to {format_number(change.other)} requests/s"
     return text if math.isnan(change.relative) else f"{text} ({format_relative_change(change.relative)})"

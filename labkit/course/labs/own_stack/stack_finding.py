@@ -53,7 +53,7 @@ def build_finding(
     limit = {"Limit": limits.summarize()}
     lines = limit | lines if limits.has_failure_cause or limits.is_labkit_a_limit else lines | limit
     if with_quota:
-        lines["CPU quota"] = f"{describe_quota_comparison(with_quota)} This is one pair of short loads."
+        lines["CPU quota"] = f"{describe_quota_comparison(with_quota)} One pair of loads has no confidence interval."
     else:
         lines["CPU quota"] = why_no_quota
     since = min(map(get_start, reads.pairs[0]["before"].values()))

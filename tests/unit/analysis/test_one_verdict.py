@@ -1,0 +1,182 @@
+"""The same change gets the same verdict and words in the terminal, the report, the table and the labs' findings."""
+
+import itertools
+import re
+
+import pytest
+from bs4 import BeautifulSoup
+from fixtures.synthetic_runs import ARMS
+
+import labkit
+from labkit._internal.names import INLINE_SCRIPT_NAME
+from labkit.analysis.charts.change_chart import choose_row_colour
+from labkit.analysis.summaries import plain_text
+from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
+from labkit.analysis.summaries.run_comparison import summarize_comparison
+from labkit.course.labs import index_finding, read_finding
+from labkit.course.labs.own_stack.read_comparison import ReadComparison, describe_quota_comparison
+from labkit.results.schema import InterleavedResult
+
+pytestmark = pytest.mark.slow
+
+QUERIES = ("get-user", "search-users")
+SMALL = {"rounds": 4, "block_s": 0.5, "warmup_s": 0.1, "gap_s": 0.1, "rate": 400.0, "vus": 8}
+VERBS = {
+    "higher": "rose",
+    "lower": "fell",
+    "slightly higher": "was slightly higher",
+    "slightly lower": "was slightly lower",
+    "about the same": "was about the same",
+    "inconclusive": "gave an inconclusive result",
+}
+# case: the verdict, and the factor on throughput in each round or pair of runs
+CHANGES = {
+    "gain": ("higher", (1.48, 1.5, 1.52, 1.5)),
+    "slight gain": ("slightly higher", (1.05, 1.06, 1.07, 1.06)),
+    "loss": ("lower", (0.6, 0.61, 0.59, 0.6)),
+    "narrow interval around zero": ("about the same", (0.98, 1.02, 0.99, 1.01)),
+    "wide interval": ("inconclusive", (0.6, 1.6, 0.7, 1.4)),
+    "wide interval that allows only a small gain": ("inconclusive", (0.7, 1.1, 0.8, 1.0)),
+    "no interval": ("inconclusive", (1.5, 1.5)),
+}
+each_change = pytest.mark.parametrize("case", CHANGES)
+
+
+def find_verbs(text):
+    return re.findall(rf"\b(?:{'|'.join(VERBS.values())})\b", text)
+
+
+def find_verb_for(query, text):
+    return find_verbs(text[: text.index(query)])[-1]
+
+
+@pytest.fixture
+def measure_arms(make_run):
+    """Return a factory of runs in turns, in whose n-th round the replicas multiply throughput by the n-th factor."""
+
+    def measure(case, query=QUERIES[0], node_cpus=None, **recipe):
+        _, factors = CHANGES[case]
+        rates = {(QUERIES[0], ARMS[1]): tuple(400 * factor for factor in factors)}
+        run = make_run(workloads=QUERIES[:1], rates=rates, **SMALL | {"rounds": len(factors)} | recipe)
+        run.update(blocks=[block.with_changes(workload=query) for block in run.blocks])
+        run.update(interleaved=[InterleavedResult(workload=query, node_cpus=node_cpus, separate=False)])
+        return labkit.open_run(run.path)
+
+    return measure
+
+
+@pytest.fixture
+def measure_pairs(make_run):
+    """Return a factory of separate runs on the primary and on the replicas, by step."""
+
+    def measure(case):
+        _, factors = CHANGES[case]
+        runs = {"before": [], "after": []}
+        for seed, factor in enumerate(factors):
+            for step, arm, rate in (("before", ARMS[0], 400 + seed), ("after", ARMS[1], 400 * factor)):
+                runs[step].append(make_run(workloads=QUERIES[:1], arms=(arm,), seed=seed, **SMALL | {"rate": rate}))
+        return runs
+
+    return measure
+
+
+def describe_lab_1(runs):
+    return read_finding.describe_reads(runs)
+
+
+def describe_lab_4(runs):
+    return ReadComparison([{"before": runs, "after": runs}], in_turns=True).finding
+
+
+each_lab = pytest.mark.parametrize("describe", [describe_lab_1, describe_lab_4])
+
+
+@each_change
+def test_change_between_arms_has_one_verdict_everywhere(measure_arms, case):
+    run, (verdict, _) = measure_arms(case), CHANGES[case]
+    row = run.answer.rows[0]
+    assert row.verdict == estimate_change(*LoadComparison(run).groups[0].loads, "requests_per_s").verdict == verdict
+    assert (choose_row_colour(row) == "grey") == (verdict in ("about the same", "inconclusive"))
+    terminal = " ".join(plain_text.render_summary(run.answer).split())
+    page = BeautifulSoup(labkit.report(run).read_text(encoding="utf-8"), "html.parser")
+    for text in (terminal.partition("requests/s")[0], page.select_one("p.says").get_text()):
+        assert find_verbs(text) == [VERBS[verdict]], text
+    for answer, lines in (describe({QUERIES[0]: run}) for describe in (describe_lab_1, describe_lab_4)):
+        assert find_verbs(answer) == [VERBS[verdict]], answer
+        if case == "no interval":
+            assert "that is inconclusive" in lines["Throughput"]
+        else:
+            assert find_verbs(lines["Throughput"]) == [VERBS[verdict]], lines
+    cell = labkit.tables.side_by_side(run).loc[(QUERIES[0], "requests", "per second"), "change"]
+    interval = re.search(r"\((.*)\)", cell)
+    assert interval[1] in terminal if interval else case == "no interval"
+
+
+@each_change
+def test_change_between_runs_has_one_verdict_everywhere(measure_pairs, case):
+    runs, (verdict, _) = measure_pairs(case), CHANGES[case]
+    for paired in (False, True):
+        loads = LoadComparison(runs, paired=paired).groups[0].loads
+        assert estimate_change(*loads, "requests_per_s").verdict == verdict
+    summary = summarize_comparison(runs["before"], runs["after"], ["requests_per_s"])
+    assert [row.verdict for row in summary.rows] == [verdict]
+    assert re.findall("|".join(sorted(VERBS, reverse=True)), summary.says.lower()) == [verdict]
+    pairs = [
+        {"before": {QUERIES[0]: before}, "after": {QUERIES[0]: after}}
+        for before, after in zip(*runs.values(), strict=True)
+    ]
+    assert find_verbs(ReadComparison(pairs).finding.answer) == [VERBS[verdict]]
+
+
+def test_single_loads_get_their_figures_and_no_verdict(measure_pairs):
+    before, after = (runs[0] for runs in measure_pairs("gain").values())
+    plans = {"no index": "", "index": ""}
+    lab_6 = index_finding.build_finding({"no index": [before], "index": [after]}, plans).data["text/plain"]
+    for text in (lab_6, describe_quota_comparison({"before": before, "after": after})):
+        assert re.search(r"from (39|40)\d to (58|59|60)\d", text), text
+        assert not find_verbs(text)
+
+
+def test_invalid_run_shows_no_change_anywhere(measure_arms):
+    run = measure_arms("gain", failures={(QUERIES[0], ARMS[1]): 50})
+    assert run.answer.says == "Inconclusive."
+    assert {row.verdict for row in run.answer.rows} == {"inconclusive"}
+    assert estimate_change(*LoadComparison(run).groups[0].loads, "requests_per_s").verdict == "inconclusive"
+    assert "%" not in "".join(labkit.tables.side_by_side(run)["change"])
+    for describe in (describe_lab_1, describe_lab_4):
+        assert describe({QUERIES[0]: run}) == ("No valid run compares the primary alone with the replicas.", {})
+
+
+@each_lab
+def test_headline_agrees_with_its_line_for_each_query(measure_arms, describe):
+    cases = [case for case in CHANGES if case != "no interval"]
+    for pair in itertools.pairwise([*cases, cases[0], cases[0]]):
+        by_query = dict(zip(QUERIES, pair, strict=True))
+        answer, lines = describe({query: measure_arms(case, query) for query, case in by_query.items()})
+        for query, case in by_query.items():
+            in_answer = find_verb_for(query, answer) if query in answer else find_verbs(answer)[0]
+            assert in_answer == find_verb_for(query, lines["Throughput"]) == VERBS[CHANGES[case][0]], answer
+
+
+@each_lab
+@pytest.mark.parametrize(("without_quota", "winner"), [("gain", QUERIES[0]), ("wide interval", QUERIES[1])])
+def test_headline_names_a_significant_gain_under_a_quota_for_any_query(measure_arms, describe, without_quota, winner):
+    runs = {"friends": measure_arms(without_quota, "friends")}
+    for query in QUERIES:
+        runs[query] = measure_arms("gain" if query == winner else "wide interval", query, node_cpus=0.25)
+    answer, lines = describe(runs)
+    assert answer.endswith(f"; with a CPU quota per server, throughput rose for {winner}.")
+    assert f"1.5 times as many {winner} reads" in lines["CPU quota"]
+
+
+@pytest.mark.parametrize(("query", "name"), [(QUERIES[0], QUERIES[0]), (INLINE_SCRIPT_NAME, "“limited”")])
+def test_headline_names_the_gain_of_a_query_that_also_ran_without_a_quota(measure_arms, query, name):
+    runs = {"first": measure_arms("gain", query), "second": measure_arms("loss", query)}
+    gain = describe_lab_1(runs | {"limited": measure_arms("gain", query, node_cpus=0.25)})
+    assert gain.answer.endswith(f"with a CPU quota per server, throughput rose for {name}.")
+    assert "quota" not in describe_lab_1(runs | {"limited": measure_arms("wide interval", query, 0.25)}).answer
+
+
+def test_headline_names_the_quota_if_every_load_had_one(measure_arms):
+    answer, _ = describe_lab_1({QUERIES[0]: measure_arms("gain", node_cpus=0.25)})
+    assert answer.endswith("with a CPU quota per server, throughput rose.")
