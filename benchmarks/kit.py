@@ -28,7 +28,7 @@ def time_load_test(cluster: labkit.Cluster, name: str, seconds: float) -> tuple[
     load_test, called_ns = labkit.load_test, time.monotonic_ns()
     run = load_test(cluster, name, vus=VUS, connections=CONNECTIONS, duration_s=seconds, processes=1)
     returned_ns = time.monotonic_ns()
-    (block,) = run.blocks_of(LoadBlock)
+    (block,) = run._blocks_of(LoadBlock)
     start_s, end_s = (run.epoch_ns + block.from_ns - called_ns) / 1e9, (returned_ns - run.epoch_ns - block.to_ns) / 1e9
     return start_s, end_s, block.measured / block.measured_s
 

@@ -68,7 +68,7 @@ def count_pairs(cluster: labkit.Cluster, pairs: int) -> np.ndarray:
     with sample_in_first_halves() as ticks_s:
         duration_s = (pairs + 2) * _INTERVAL_S
         run = labkit.load_test(cluster, "insert", vus=10, duration_s=duration_s, sample_interval_s=_INTERVAL_S)
-    (block,) = run.blocks_of(LoadBlock)
+    (block,) = run._blocks_of(LoadBlock)
     starts_s = np.array(ticks_s) - _LEAD_S - (run.epoch_ns + block.warm_until_ns) / 1e9
     starts_s = starts_s[starts_s > _HALF_S][:pairs]
     times_s = np.sort(run.requests().query("outcome == 'ok'")["second"])

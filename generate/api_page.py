@@ -49,13 +49,14 @@ FUNCTIONS = {
 _RUN_STORAGE_MEMBERS = (
     *("open_table_writer", "record_blocks", "record_event", "set_status", "update"),
     *("epoch_ns", "find_damaged_files", "has_table", "iter_table_batches", "notebook_path"),
+    *("hold_lock", "now_ns"),
 )
 CLASSES = (
-    DocumentedClass(labkit.Cluster, "cluster"),
+    DocumentedClass(labkit.Cluster, "cluster", ("wait_streaming",)),
     DocumentedClass(labkit.TemporaryCluster, "cluster", dir(labkit.Cluster)),
     DocumentedClass(ComposeCluster, "stack"),
     DocumentedClass(ServiceContainer, "container", set(dir(ServiceContainer)) - {"kill", "start", "stop"}),
-    DocumentedClass(labkit.Node, "node"),
+    DocumentedClass(labkit.Node, "node", ("session",)),
     DocumentedClass(HttpApi, "api", ("has_login", "has_same_session")),
     DocumentedClass(ApiRequest, "request", ("prepare_for_load",)),
     DocumentedClass(ApiResponse, "response"),

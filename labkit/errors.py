@@ -28,14 +28,13 @@ from pathlib import Path
 from typing import Any
 
 from labkit._internal import error_text
-from labkit._internal.listed_members import UserFacing
 from labkit._internal.log_entries import clean_log_text
 from labkit._internal.remedies import Remedy
 
 _PACKAGE_FOLDER = Path(__file__).parent
 
 
-class LabkitError(UserFacing, Exception):
+class LabkitError(Exception):
     """The base class of labkit's errors: what happened, where, and what to do next.
 
     Attributes:

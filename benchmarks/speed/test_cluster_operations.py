@@ -56,7 +56,7 @@ def test_killed_server_acknowledges_no_later_commit_in_either_signal_order(
     with GeneratorPool() as generators:
         for kill in range(5):
             old.control.start()
-            old.wait_ready(30)
+            old._wait_ready(30)
             write_load.recreate_append_table(made, workload)
             load = write_load.start_writers(made, run, generators, workload, writers=8, timeout_s=5, block=kill)
             load.wait_acknowledged(deadline_s=40)
@@ -111,7 +111,7 @@ def test_a_failover_does_not_wait_for_a_delayed_replica(own_cluster):
     own_cluster.wait_for_catchup(20)
     pg3.configure({"recovery_min_apply_delay": "1h"})
     insert(pg1, 5)
-    own_cluster.without("pg3").wait_for_catchup(20)
+    own_cluster._without("pg3").wait_for_catchup(20)
     fault_injection.inject_fault(pg1, "pause")
     began = time.monotonic()
     assert on_own("failover").exit_code == 0

@@ -185,7 +185,7 @@ def _tabulate_consistency_blocks(run: Run) -> pd.DataFrame:
     - write_read_p50_ms, write_read_p99_ms (float): the latency of a write plus the read after it.
     """
     rows = []
-    for block in run.blocks_of(ConsistencyBlock):
+    for block in run._blocks_of(ConsistencyBlock):
         if not block.is_complete:
             continue
         row: dict[str, Any] = {name: getattr(block, name) for name in _CONSISTENCY_FIELDS}
@@ -268,7 +268,7 @@ def export_run(run: Run, name: str, path: Path | None = None) -> Path:
         raise BadInput(f"format: {run.id} is a run of {run.experiment}, which has no arms with latencies to export")
     write(run, text := io.StringIO())
     if path is None:
-        files.write_atomically(path := run.derived_folder / f"{name}{suffix}", text.getvalue(), durable=False)
+        files.write_atomically(path := run._derived_folder / f"{name}{suffix}", text.getvalue(), durable=False)
         return path
     try:
         # Write directly instead of renaming a temporary file, because the path may be /dev/stdout.

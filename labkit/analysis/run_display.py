@@ -46,4 +46,4 @@ def display_run(run: Run, bundle: Mapping[str, Any]) -> None:
 
 
 def _format_status_line(run: Run) -> str:
-    return f"{run.caption}: {run.state}"
+    return f"{run._caption}: {run.state}"

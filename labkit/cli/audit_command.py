@@ -54,7 +54,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
       2  there is nothing to check; the verdicts in run.json are shown instead
     """
     run = open_run(run_name)
-    run.warn_if_sample()
+    run._warn_if_sample()
     if run.blocks and isinstance(run.blocks[0], ConsistencyBlock):
         context.exit(_audit_read_consistency(run, block, as_json))
     trials = [b for b in run.blocks if isinstance(b, BuiltinFailoverBlock | ManagedFailoverBlock)]
@@ -62,7 +62,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     if block is not None and not selected:
         raise BadInput(f"--block: {run.id} has no trial {block}; there are {_format_range([b.block for b in trials])}")
     damaged = run.find_damaged_files()
-    if not trials and any(run.events_of(kind) for kind in (InsertWorkloadTarget, KeyedWritesTarget)):
+    if not trials and any(run._events_of(kind) for kind in (InsertWorkloadTarget, KeyedWritesTarget)):
         if damaged:
             raise damaged[0]
         context.exit(_print_stored_audits(run, as_json))
@@ -119,7 +119,7 @@ def _print_stored_audits(run: Run, as_json: bool) -> int:
         lines.append(f"{stored.time:%Y-%m-%d %H:%M:%S} UTC{' (leading)' if is_leading else ''}: {text}")
     print_result(as_json, rows, *lines)
     if leading is None:
-        arguments = ", table=..., column=..." if run.events_of(KeyedWritesTarget) else ""
+        arguments = ", table=..., column=..." if run._events_of(KeyedWritesTarget) else ""
         click.echo(
             f"no verdict: {run.id} has no valid audit on the primary or the freshest replica; "
             f"in Python, call `labkit.audit({run.id!r}, on=node{arguments})`",
@@ -151,7 +151,7 @@ def _print_key_ranges(name: str, keys: audit.Keys) -> None:
 
 def _audit_read_consistency(run: Run, number: int | None, as_json: bool) -> int:
     """Recount and print a run's read anomalies, and return the exit code. Raises RunUnreadable, RunDamaged."""
-    blocks = run.blocks_of(ConsistencyBlock)
+    blocks = run._blocks_of(ConsistencyBlock)
     chosen = [block for block in blocks if number in (None, block.block)]
     if not chosen:
         raise BadInput(f"--block: {run.id} has no block {number}; there are {_format_range([b.block for b in blocks])}")

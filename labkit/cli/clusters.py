@@ -309,27 +309,27 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
     primaries: list[split_brain.CompetingPrimary] = []
     interrupted_failover = progress_journal.describe_unfinished_operation(cluster)
     if not _has_running_node(cluster):
-        problems.append(cluster.stopped_error)
+        problems.append(cluster._stopped_error)
     else:
         try:
             lags = {lag.name: lag for lag in cluster.lag()}
             if isinstance(cluster, AttachedCluster):  # without a primary, the error of `lag` lists these problems
                 problems += map(ClusterError, cluster.problems)
-            problems += [] if interrupted_failover else cluster.find_non_replicating_nodes().values()
-            primary = next(node for node in cluster.member_nodes if node.name not in lags)
+            problems += [] if interrupted_failover else cluster._find_non_replicating_nodes().values()
+            primary = next(node for node in cluster._member_nodes if node.name not in lags)
             problems += _find_blocked_commit_errors(cluster, primary)
-            with primary.own_session() as connection:
+            with primary._own_session() as connection:
                 slots = sql.list_inactive_slots(connection)
         except ClusterError as error:
             with contextlib.suppress(ClusterError):  # a primary may have failed in the meantime
                 if PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
                     primaries = split_brain.find_competing_primaries(cluster)
             problems.append(split_brain.build_split_brain_error(cluster, primaries) if primaries else error)
-        paused = cluster.find_paused_replicas()
+        paused = cluster._find_paused_replicas()
         problems += paused.values()
         problems += map(ClusterError, disconnection.describe_leftovers(cluster.nodes))
     if (run := find_killed_run_of_cluster(cluster.provider, cluster.name)) and _has_running_node(cluster):
-        remedies = [cluster.make_remedy("down", "stops them"), cluster.make_remedy("up", "keeps them")]
+        remedies = [cluster._make_remedy("down", "stops them"), cluster._make_remedy("up", "keeps them")]
         problems.append(ClusterError(f"run {run} was killed and left its servers running", remedy=remedies))
     if interrupted_failover:
         problems.append(interrupted_failover)
@@ -378,7 +378,7 @@ def _add_topology(cluster: Cluster, nodes: Sequence[dict[str, Any]]) -> None:
         if status["role"] or not status["running"]:
             upstream = topology.read_upstream(node, cluster.nodes)
         if status["role"] == "replica":
-            with contextlib.suppress(ClusterError), node.own_session() as connection:
+            with contextlib.suppress(ClusterError), node._own_session() as connection:
                 delay_s = stall_diagnosis.read_apply_delay_s(connection)
         kind = "member"
         if node.is_standalone:
@@ -404,11 +404,12 @@ def _find_blocked_commit_errors(cluster: Cluster, primary: Node) -> list[Cluster
         if not isinstance(cluster, ManagedCluster):
             timeline = offline_state.read_timeline(primary) or 0
             on_older_timeline = [
-                node for node in cluster.member_nodes if 0 < (offline_state.read_timeline(node) or 0) < timeline
+                node for node in cluster._member_nodes if 0 < (offline_state.read_timeline(node) or 0) < timeline
             ]
             old_primaries = [node for node in on_older_timeline if offline_state.has_standby_signal(node) is False]
             remedies = [
-                cluster.make_remedy("failover", "makes the replicas follow it", old=node.name) for node in old_primaries
+                cluster._make_remedy("failover", "makes the replicas follow it", old=node.name)
+                for node in old_primaries
             ]
             error.remedies = tuple(remedies) or error.remedies
         return [error]

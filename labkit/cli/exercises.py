@@ -179,7 +179,7 @@ def _check_submission(task: registry.AnyExercise, submission: Submission) -> tup
         # Without --run, check only the student's own runs, not the sample runs that come with labkit.
         if run_name:
             run = open_run(run_name, task.experiment)
-            run.warn_if_sample()
+            run._warn_if_sample()
             points = task.check(run, answer)
         else:
             run, points = task.select_and_grade_student_run(RunStore(paths.runs_folder()), answer)

@@ -119,12 +119,12 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
         click.echo(outcome.loss_message)
     for warning in filter(None, (*outcome.warnings, steps.weakened)):
         click.echo(warning)
-    rejoin_remedy = cluster.make_remedy("rejoin", f"makes {old_primary.name} its replica", node=old_primary.name)
+    rejoin_remedy = cluster._make_remedy("rejoin", f"makes {old_primary.name} its replica", node=old_primary.name)
     click.echo(f"{new.name} is the primary; {error_text.format_remedies([rejoin_remedy])}")
 
 
 def _format_rejoin_hint(cluster: Cluster, node: str) -> str:
-    return error_text.format_remedies([cluster.make_remedy("rejoin", "brings it back", node=node)])
+    return error_text.format_remedies([cluster._make_remedy("rejoin", "brings it back", node=node)])
 
 
 @click.command("switchover")
@@ -168,7 +168,7 @@ def rejoin_command(node: str, keep: Path | None, name: str, provider_name: str, 
                 raise BadInput(f"--keep: {cluster.title} rejoins its nodes itself, and cannot save their data first")
             _rejoin_through_manager(cluster, node, as_json)
             return
-        cluster.check_may_be_changed(Operation.REJOIN)
+        cluster._check_may_be_changed(Operation.REJOIN)
         reject_exercise_cluster(cluster)
         old = cluster.node(node)
         roles = cluster.roles()
@@ -195,8 +195,8 @@ def _rejoin_through_manager(cluster: ManagedCluster, node: str, as_json: bool) -
 
 
 def _is_following(old: Node, upstream: Node, source: sql.Connection) -> bool:
-    with contextlib.suppress(ClusterError), old.own_session() as connection:  # usually the old primary is down
-        old.wait_following(upstream, connection, 1.0, source)
+    with contextlib.suppress(ClusterError), old._own_session() as connection:  # usually the old primary is down
+        old._wait_following(upstream, connection, 1.0, source)
         return True
     return False
 
@@ -212,20 +212,20 @@ def confirm_discarding_commits(old: Node, new: Node, commits: int | None, keep: 
 
 def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path | None, as_json: bool) -> None:
     node = old.name
-    with new.own_session() as connection:
+    with new._own_session() as connection:
         before = sync_replication.read_sync_setting(connection)
     upstream = cascades.find_healthy_upstream(cluster, old, new) or new
-    with upstream.own_session() as connection:
+    with upstream._own_session() as connection:
         is_resumed = progress_journal.read_rejoin_state(cluster, node).begun
         if not is_resumed and _is_following(old, upstream, connection):
-            remedy = cluster.make_remedy("rebuild", "rebuilds it anyway", node=node)
+            remedy = cluster._make_remedy("rebuild", "rebuilds it anyway", node=node)
             raise BadInput(f"{node} follows {upstream.name} already", remedy=remedy)
     sync_setting = rejoining.read_sync_setting_before_failover(cluster, old, new)
     discarded = rejoining.count_discarded_commits(cluster, old, new)
     if discarded != 0:
         confirm_discarding_commits(old, new, discarded, keep)
     method = rejoining.rejoin(cluster, old, new, sync_setting, keep=keep)
-    with new.own_session() as connection:
+    with new._own_session() as connection:
         after = sync_replication.read_sync_setting(connection)
     content = {"node": node, "primary": new.name, "how": method, "mode": str(after), "level": after.level}
     restored = f" as before the failover (it was {before}, {before.level})" if before != after else ""

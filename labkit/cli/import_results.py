@@ -197,7 +197,7 @@ def _print_k6_summaries(files: Sequence[str], workload: str, run_names: Sequence
     if error := next(filter(None, map(completeness.make_no_results_error, runs)), None):
         raise error
     for run in runs:
-        run.warn_if_sample()
+        run._warn_if_sample()
     figures = k6_comparison.collect_k6_and_run_results(tests, workload, runs)
     click.echo(
         json.dumps(to_json_records(figures), ensure_ascii=False, indent=1)

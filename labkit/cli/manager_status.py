@@ -48,10 +48,10 @@ def read_manager_status(
         return status, []  # the whole cluster is stopped
     problems: list[LabkitError] = []
     if record and not record.ready:
-        remedy = cluster.make_remedy("up", "finishes the adoption")
+        remedy = cluster._make_remedy("up", "finishes the adoption")
         problems.append(ClusterError(f"{cluster.title} was interrupted while adopting the cluster", remedy=remedy))
     if not_working := [f"{title} {state}" for title, state in states.items() if state]:
-        problems.append(ClusterError(", ".join(not_working), remedy=cluster.make_remedy("up", "starts it again")))
+        problems.append(ClusterError(", ".join(not_working), remedy=cluster._make_remedy("up", "starts it again")))
     try:
         members = cluster.members()
     except ClusterError as error:

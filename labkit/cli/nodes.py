@@ -44,11 +44,11 @@ def rebuild_replicas_command(node: str | None, name: str, provider_name: str) ->
     rebuilder = _require_provider_with_rebuild(provider_name)
     with reserve_existing_cluster(name, provider_name) as cluster:
         _check_has_no_manager(
-            cluster, cluster.make_remedy("rejoin", "makes the manager rejoin a node", node=node or "NODE")
+            cluster, cluster._make_remedy("rejoin", "makes the manager rejoin a node", node=node or "NODE")
         )
         reject_exercise_cluster(cluster)
-        primary = cluster.find_rebuild_source(node) if node else cluster.primary()
-        for replica_name in [node] if node else [other.name for other in cluster.member_nodes if other is not primary]:
+        primary = cluster._find_rebuild_source(node) if node else cluster.primary()
+        for replica_name in [node] if node else [other.name for other in cluster._member_nodes if other is not primary]:
             target = cluster.node(replica_name)
             # Check before stopping the node, so that it keeps running if it cannot be rebuilt.
             rejoining.check_can_rebuild(target, primary)
@@ -67,7 +67,7 @@ def stop_replicas_command(name: str, provider_name: str) -> None:
     The primary keeps the WAL they will need. `labkit up` starts them again.
     """
     with reserve_existing_cluster(name, provider_name) as cluster:
-        _check_has_no_manager(cluster, cluster.make_remedy("down", "stops all nodes"))
+        _check_has_no_manager(cluster, cluster._make_remedy("down", "stops all nodes"))
         primary = cluster.primary()
         for node in cluster.nodes:
             if node is not primary and node.control.running():
@@ -85,14 +85,14 @@ def remove_replicas_command(purge: bool, name: str, provider_name: str) -> None:
     """
     rebuilder = _require_provider_with_rebuild(provider_name)
     with reserve_existing_cluster(name, provider_name) as cluster:
-        _check_has_no_manager(cluster, cluster.make_remedy("down", "removes all nodes", purge=True))
+        _check_has_no_manager(cluster, cluster._make_remedy("down", "removes all nodes", purge=True))
         reject_exercise_cluster(cluster)
         primary = cluster.primary()
-        others = ", ".join(node.name for node in cluster.member_nodes if node is not primary) or "no node"
+        others = ", ".join(node.name for node in cluster._member_nodes if node is not primary) or "no node"
         if not purge:
             raise BadInput(
                 f"this deletes the data of {others}; confirm with --purge",
-                remedy=cluster.make_remedy("stop_replicas", "keeps it"),
+                remedy=cluster._make_remedy("stop_replicas", "keeps it"),
             )
         removed = rebuilder.remove_replicas(name)
     click.echo(f"removed {', '.join(removed) or 'nothing'}; {primary.name} has no replicas now")

@@ -109,7 +109,7 @@ def compare_command(
     """
     a, b = compare.open_baseline_and_candidate(runs_a, runs_b, expectations.open_run)
     for run in (*a, *b):
-        run.warn_if_sample()
+        run._warn_if_sample()
     if a and b:
         expectations.validate(b, a)
     experiments = {run.experiment for run in (*a, *b)}
@@ -201,5 +201,5 @@ def export_command(run_name: str, name: str, output: Path | None) -> None:
     from labkit.analysis import export as interchange
 
     run = open_run(run_name)
-    run.warn_if_sample()
+    run._warn_if_sample()
     click.echo(interchange.export_run(_require_measurements(run), name, output))

@@ -133,7 +133,7 @@ def _run_experiment(parameters: Parameters) -> Run:
         raise RunError(f"the experiment failed unexpectedly:\n{traceback.format_exc().rstrip()}") from error
     if not parameters.as_dict().get("run_id"):
         # Store the summary, so that `labkit runs` need not read every request.
-        recorded.save_summary(run_answers.build_summary(recorded))
+        recorded._save_summary(run_answers.build_summary(recorded))
     return recorded
 
 

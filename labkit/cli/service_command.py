@@ -66,7 +66,7 @@ def service_command(
 
     cluster = require_cluster(name, provider_name)
     if not any(node.control.running() for node in cluster.nodes):
-        raise ClusterError(f"cluster {name} is stopped", remedy=cluster.make_remedy("up", "starts it"))
+        raise ClusterError(f"cluster {name} is stopped", remedy=cluster._make_remedy("up", "starts it"))
     nodes = resolve_arm(_ARMS[arm], cluster, connections).connections_by_node
     if connections < len(nodes):
         raise BadInput(
@@ -82,7 +82,7 @@ def service_command(
                 remedy=Remedy("again", connections=(max_connections - SPARE_CONNECTIONS) * len(nodes)),
             )
     user, search = _prepare_example_requests(cluster, nodes[0][0])
-    served = tuple(BackendNode(node.name, node.own_conninfo("app"), pool_size) for node, pool_size in nodes)
+    served = tuple(BackendNode(node.name, node._own_conninfo("app"), pool_size) for node, pool_size in nodes)
     spec = ServiceSpec(served, policy, host, port, max_lag_bytes=max_lag_bytes)
     try:
         with run_service(spec) as service:

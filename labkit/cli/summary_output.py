@@ -27,7 +27,7 @@ def print_result_and_exit_on_failure(
     run: Run, page: Path | None, *, as_json: bool, full: bool, verdicts: ThresholdReport | None = None
 ) -> None:
     """Print a run's summary. Exit with 1 if the run is not valid or fails its thresholds."""
-    run.warn_if_sample()
+    run._warn_if_sample()
     if as_json:
         summary = run_answers.build_summary(run)
         extra = {"report": page and str(page)} | ({} if verdicts is None else {"thresholds": verdicts.as_json()})

@@ -30,9 +30,9 @@ def grant_create(connection: sql.Connection) -> None:
 
 def upgrade_older_cluster(cluster: Cluster) -> None:
     """Grant these privileges in a running cluster of an earlier release, where a role has none of them."""
-    for node in cluster.member_nodes:
+    for node in cluster._member_nodes:
         # The cluster must come up even if its user has dropped the schema, or made the database read-only.
-        with contextlib.suppress(ClusterError), node.own_session() as connection:
+        with contextlib.suppress(ClusterError), node._own_session() as connection:
             for lacks_grant, grant in (
                 (_IS_PRIMARY_WITHOUT_CONNECT, grant_replication_connect),
                 (_IS_PRIMARY_WITHOUT_GRANTS, grant_create),

@@ -22,7 +22,7 @@ _LOG_LINES = 200
 
 def wait_for_archive(primary: Node, deadline_s: float) -> None:
     """Archive all WAL so far. Raises ClusterError, WaitTimeout."""
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         ((mode, command),) = connection.execute(_SETTINGS_QUERY)
         if mode == "off":
             remedy = make_text_remedy("run `cluster.primary().configure({'archive_mode': 'on'}, restart=True)`")

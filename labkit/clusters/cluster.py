@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from labkit._internal.listed_members import UserFacing
 from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import log, log_notice
@@ -73,7 +72,7 @@ class ReplicaLag:
     sync_state: str | None
 
 
-class Cluster(UserFacing):
+class Cluster:
     """A primary and its replicas, from `labkit.up()`. Roles are queried from the servers on every call.
 
     Operations take a node or its name. They return once the change is in effect, and raise ClusterError if it cannot be
@@ -91,13 +90,6 @@ class Cluster(UserFacing):
             have been waiting for a synchronous replica; None if they were not counted.
     """
 
-    _UNLISTED: tuple[str, ...] = (
-        *("check_may_be_changed", "check_not_partitioned", "find_non_replicating_nodes", "find_paused_replicas"),
-        *("find_paused_or_delayed_replicas", "find_rebuild_source", "make_remedy", "network", "nodes_partitioned_from"),
-        *("read_pg_stat_replication", "relays", "stopped_error", "wait_for_undelayed_replicas", "wait_streaming"),
-        *("member_nodes", "without", "without_standalone_nodes"),
-    )
-
     def __init__(
         self,
         name: str,
@@ -109,23 +101,23 @@ class Cluster(UserFacing):
         network: SupportsNetworkFaults | None = None,
     ) -> None:
         self.name, self.provider, self.nodes = name, provider, nodes
-        self.binaries, self.version, self.network = binaries, version, network
+        self.binaries, self.version, self._network = binaries, version, network
         self.lost_commits: int | None = 0
         self.unreplicated_commits: int | None = 0
         for node in nodes:
-            if len(nodes) > len(node.cluster_nodes):  # A view from `without` shares its nodes with the full cluster.
-                node.cluster_nodes = nodes
+            if len(nodes) > len(node._cluster_nodes):  # A view from `without` shares its nodes with the full cluster.
+                node._cluster_nodes = nodes
 
     @property
-    def stopped_error(self) -> ClusterError:
+    def _stopped_error(self) -> ClusterError:
         """The error to report when no server is running. It is returned, not raised."""
-        return ClusterError("stopped", remedy=self.make_remedy("up", "starts it"))
+        return ClusterError("stopped", remedy=self._make_remedy("up", "starts it"))
 
-    def make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
+    def _make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
         """Return a Remedy that suggests the labkit command `verb`, such as "up", on this cluster."""
         return Remedy(verb, effect, **arguments, name=self.name, provider=self.provider)
 
-    def check_may_be_changed(self, verb: Operation) -> None:
+    def _check_may_be_changed(self, verb: Operation) -> None:
         """Raise ClusterError if the servers are attached. `verb` is the requested operation."""
 
     def __repr__(self) -> str:
@@ -143,69 +135,69 @@ class Cluster(UserFacing):
                 return node
         raise ClusterError(f"cluster {self.name} has no node {name}; there are {', '.join(n.name for n in self.nodes)}")
 
-    def without(self, name: str) -> Cluster:
+    def _without(self, name: str) -> Cluster:
         """Return a view of this cluster without the node `name`."""
         others = [node for node in self.nodes if node.name != name]
         return Cluster(self.name, self.provider, others, binaries=self.binaries, version=self.version)
 
     @property
-    def member_nodes(self) -> list[Node]:
+    def _member_nodes(self) -> list[Node]:
         """The nodes that take part in physical replication: all but the standalone ones."""
         return [node for node in self.nodes if not node.is_standalone]
 
-    def without_standalone_nodes(self) -> Cluster:
+    def _without_standalone_nodes(self) -> Cluster:
         """Return a view of this cluster that has only its members, or the cluster itself if all nodes are members."""
         for node in self.nodes:
-            node.update_membership()
-        if len(members := self.member_nodes) == len(self.nodes):
+            node._update_membership()
+        if len(members := self._member_nodes) == len(self.nodes):
             return self
         view = copy.copy(self)
         view.nodes = members
         return view
 
-    def find_rebuild_source(self, name: str) -> Node:
+    def _find_rebuild_source(self, name: str) -> Node:
         """Return the primary from which to take the base backup for rebuilding the node `name`.
 
         Raises ClusterError if no other node is a primary.
         """
-        target, others = self.node(name), self.without(name)
+        target, others = self.node(name), self._without(name)
         primaries = [node for node, role in others.roles().items() if role == "primary"]
         if primaries:
             return self.node(primaries[0]) if len(primaries) == 1 else others.primary()
         if query_role_or_none(target) == "primary":
             remedy = make_text_remedy("promote another node first")
             raise ClusterError("the node cannot become a replica: it is the primary itself", node=name, remedy=remedy)
-        remedy = self.make_remedy("failover", "promotes one", old="NODE")
+        remedy = self._make_remedy("failover", "promotes one", old="NODE")
         raise ClusterError("the node cannot become a replica: no other node is primary", node=name, remedy=remedy)
 
     def roles(self) -> dict[str, Role | None]:
         """Return node name -> role as each server reports it, or None if it is unresponsive. Skip standalone nodes."""
-        return {node.name: query_role_or_none(node) for node in self.without_standalone_nodes().nodes}
+        return {node.name: query_role_or_none(node) for node in self._without_standalone_nodes().nodes}
 
     def primary(self) -> Node:
         """Return the node that is not in recovery. Raises ClusterError if there is none, or more than one."""
         roles = self.roles()
-        primaries = [node for node in self.member_nodes if roles[node.name] == "primary"]
+        primaries = [node for node in self._member_nodes if roles[node.name] == "primary"]
         if len(primaries) == 1:
             return primaries[0]
         role_list = ", ".join(f"{name} {role or 'does not respond'}" for name, role in roles.items())
         if not primaries:
             old = {"old": "NODE"} if list(roles.values()).count(None) > 1 else {}
-            remedies = [self.make_remedy("up", "starts the stopped nodes")] if None in roles.values() else []
-            remedies.append(self.make_remedy("failover", "promotes a replica", **old))
+            remedies = [self._make_remedy("up", "starts the stopped nodes")] if None in roles.values() else []
+            remedies.append(self._make_remedy("failover", "promotes a replica", **old))
             raise ClusterError(f"cluster {self.name} has no primary ({role_list})", remedy=remedies)
         raise ClusterError(
             f"cluster {self.name} has more than one primary ({role_list})",
             remedy=[
-                self.make_remedy("status", "counts the commits unique to each primary"),
-                self.make_remedy("rejoin", "makes NODE a replica and discards its own commits", node="NODE"),
+                self._make_remedy("status", "counts the commits unique to each primary"),
+                self._make_remedy("rejoin", "makes NODE a replica and discards its own commits", node="NODE"),
             ],
         )
 
     def replicas(self) -> list[Node]:
         """Return the nodes that respond and are in recovery, in order."""
         roles = self.roles()
-        return [node for node in self.member_nodes if roles[node.name] == "replica"]
+        return [node for node in self._member_nodes if roles[node.name] == "replica"]
 
     def replication_setup(self, *, defaults: bool = True) -> pd.DataFrame:
         """Return a DataFrame that shows how the cluster replicates, with a column for each node.
@@ -221,9 +213,9 @@ class Cluster(UserFacing):
         return tabulate_replication_setup(self.nodes, defaults=defaults)
 
     @connection_reuse.reuse_connections()
-    def read_pg_stat_replication(self) -> list[dict[str, Any]]:
+    def _read_pg_stat_replication(self) -> list[dict[str, Any]]:
         """Return the primary's pg_stat_replication, one dict per connected replica. Raises ClusterError."""
-        with self.primary().own_session() as connection:
+        with self.primary()._own_session() as connection:
             return sql.read_pg_stat_replication(connection)
 
     @connection_reuse.reuse_connections()
@@ -233,8 +225,8 @@ class Cluster(UserFacing):
         Each entry has `name`, `lag_bytes`, `lag_s`, `state` and `sync_state`.
         The nodes are followed by the primary's logical slots that no node uses, each named `slot NAME`.
         """
-        primary, members = self.primary(), self.member_nodes
-        with primary.own_session() as connection:
+        primary, members = self.primary(), self._member_nodes
+        with primary._own_session() as connection:
             direct = replica_lag.match_replication_rows(members, sql.read_pg_stat_replication(connection))
             written_lsn = sql.read_wal_position(connection).written or 0
         replicas = [node for node in members if node is not primary]
@@ -260,7 +252,7 @@ class Cluster(UserFacing):
                 lag = replica_lag.measure_lag_at(
                     primary, written_lsn, parse_lsn(row["replay_lsn"]), row["replay_lag_s"]
                 )
-            elif node.application_name is not None or node.list_client_addresses():
+            elif node._application_name is not None or node._list_client_addresses():
                 lag = replica_lag.measure_disconnected_lag(primary, written_lsn, node, responsive)
             state, sync_state = (row["state"], row["sync_state"]) if row else ("disconnected", None)
             lags[node.name] = ReplicaLag(node.name, *lag, state, sync_state)
@@ -300,15 +292,15 @@ class Cluster(UserFacing):
         """
         wanted = SyncReplicationSetting.from_arguments(mode, k, level)
         if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
-            self.check_may_be_changed(Operation.CONFIGURE)
-        cluster = self.without_standalone_nodes()
+            self._check_may_be_changed(Operation.CONFIGURE)
+        cluster = self._without_standalone_nodes()
         with self._operation("synchronous", mode=str(wanted)):
             if not wait:
                 changed = sync_replication.apply_sync_setting_without_waiting(cluster.nodes, wanted)
                 pending_sync_config.record_pending_setting(cluster, wanted, applied_on=changed)
                 return {}
             primary = self.primary()
-            unreachable = cluster.nodes_partitioned_from(primary)
+            unreachable = cluster._nodes_partitioned_from(primary)
             states = sync_replication.apply_sync_setting(cluster.nodes, primary, wanted, deadline_s, unreachable)
             pending_sync_config.record_pending_setting(cluster, wanted, applied_on={primary.name, *states})
             return states
@@ -326,13 +318,13 @@ class Cluster(UserFacing):
         Raises WaitTimeout, or ClusterError if a node can never stream or, with `fail_on_exit`, is not running.
         """
         primary = self.primary()
-        with primary.own_session() as connection:
+        with primary._own_session() as connection:
             flushed_lsn = sql.read_wal_position(connection).flushed or 0
             direct = sql.list_streaming_replicas(connection, flushed_lsn)
-        replicas = [node for node in self.member_nodes if node is not primary]
-        awaited = [node for node in replicas if node.application_name not in direct]
+        replicas = [node for node in self._member_nodes if node is not primary]
+        awaited = [node for node in replicas if node._application_name not in direct]
         upstreams = {node.name: found for node in awaited if (found := topology.read_upstream(node, replicas))}
-        must_run = self.member_nodes if fail_on_exit else []
+        must_run = self._member_nodes if fail_on_exit else []
         skipped: list[Node] = []
         for node in sorted(awaited, key=lambda node: len(topology.list_upstream_chain(node, upstreams))):
             upstream = upstreams.get(node.name, primary)
@@ -348,8 +340,8 @@ class Cluster(UserFacing):
 
         def is_streaming() -> bool:
             _check_running(must_run)
-            with upstream.own_session() as connection:
-                return node.application_name in sql.list_streaming_replicas(connection, lsn)
+            with upstream._own_session() as connection:
+                return node._application_name in sql.list_streaming_replicas(connection, lsn)
 
         if disconnection.is_disconnected(node):
             if not skip_delayed:
@@ -360,7 +352,7 @@ class Cluster(UserFacing):
         with contextlib.suppress(ClusterError):  # an upstream that is down, such as an old primary, is reported below
             if becomes_true_within(is_streaming, grace_s):
                 return True
-        if detached := self.find_non_replicating_nodes().get(node.name):
+        if detached := self._find_non_replicating_nodes().get(node.name):
             raise detached
 
         def read_outcome() -> str | None:
@@ -379,7 +371,7 @@ class Cluster(UserFacing):
             if cause := _explain_delayed_streaming(node, 0):
                 error.reason += f": {cause}"
             if node.control.running() and is_node_replay_paused(node):
-                with node.own_session() as replica:
+                with node._own_session() as replica:
                     low_settings = replay_blockers.find_settings_lower_than_pg_control(node.control, replica)
                 error.reason += f": {replay_blockers.describe_replay_pause(low_settings)}"
                 resume = replay_blockers.make_resume_remedy(low_settings, "lets it follow")
@@ -387,7 +379,7 @@ class Cluster(UserFacing):
             raise
 
     @connection_reuse.reuse_connections()
-    def find_non_replicating_nodes(self) -> dict[str, ClusterError]:
+    def _find_non_replicating_nodes(self) -> dict[str, ClusterError]:
         """Find the nodes that are not configured or not able to replicate from the primary, such as an old primary.
 
         A cascade counts as replicating. Stopped nodes are checked too. Return a dict that maps each such node's name to
@@ -396,8 +388,8 @@ class Cluster(UserFacing):
         roles = self.roles()
         if list(roles.values()).count("primary") != 1:
             return {}
-        primary = next(node for node in self.member_nodes if roles[node.name] == "primary")
-        others = [node for node in self.member_nodes if node is not primary]
+        primary = next(node for node in self._member_nodes if roles[node.name] == "primary")
+        others = [node for node in self._member_nodes if node is not primary]
         reasons = {node.name: explain_why_not_following_primary(node, others) for node in others}
         configured = [node for node in others if roles[node.name] == "replica" and reasons[node.name] is None]
         upstreams = {node: topology.read_upstream(node, others) or primary for node in configured}
@@ -407,13 +399,13 @@ class Cluster(UserFacing):
                     upstream, [node for node in configured if upstreams[node] is upstream]
                 )
         return {
-            name: ClusterError(reason, node=name, remedy=self.make_remedy("rejoin", "makes it a replica", node=name))
+            name: ClusterError(reason, node=name, remedy=self._make_remedy("rejoin", "makes it a replica", node=name))
             for name, reason in reasons.items()
             if reason
         }
 
     @connection_reuse.reuse_connections()
-    def find_paused_replicas(self, nodes: Iterable[Node] | None = None) -> dict[str, ClusterError]:
+    def _find_paused_replicas(self, nodes: Iterable[Node] | None = None) -> dict[str, ClusterError]:
         """Map the name of each replica whose WAL replay is paused to a ClusterError with the cause and a remedy.
 
         `nodes` are the nodes to check; the default is all. Unresponsive and standalone nodes are skipped.
@@ -423,27 +415,27 @@ class Cluster(UserFacing):
             with contextlib.suppress(ClusterError):
                 if node.is_standalone or node.is_frozen():
                     continue
-                with node.own_session(connect_timeout=2) as connection:
+                with node._own_session(connect_timeout=2) as connection:
                     if sql.read_role(connection) == "replica" and sql.is_replay_paused(connection):
                         paused[node.name] = self._explain_replay_pause(node, connection)
         return paused
 
     def _explain_replay_pause(self, node: Node, connection: Connection) -> ClusterError:
-        with contextlib.suppress(ClusterError), self.primary().own_session() as primary:
+        with contextlib.suppress(ClusterError), self.primary()._own_session() as primary:
             return replay_blockers.explain_replay_pause(node.name, node.control, connection, primary)
         return replay_blockers.explain_replay_pause(node.name, node.control, connection)
 
     @connection_reuse.reuse_connections()
-    def find_paused_or_delayed_replicas(self, nodes: Iterable[Node] | None = None) -> dict[str, ClusterError]:
-        """Return `find_paused_replicas`, plus the replicas with a recovery_min_apply_delay of more than 5 s."""
+    def _find_paused_or_delayed_replicas(self, nodes: Iterable[Node] | None = None) -> dict[str, ClusterError]:
+        """Return `_find_paused_replicas`, plus the replicas with a recovery_min_apply_delay of more than 5 s."""
         members = [node for node in (self.nodes if nodes is None else nodes) if not node.is_standalone]
         replicas = [node for node in members if query_role_or_none(node) == "replica"]
         delayed = {}
         for node in replicas:
-            with contextlib.suppress(ClusterError), node.own_session() as connection:
+            with contextlib.suppress(ClusterError), node._own_session() as connection:
                 if (delay_s := stall_diagnosis.read_apply_delay_s(connection)) > stall_diagnosis.MAX_AWAITED_DELAY_S:
                     delayed[node.name] = ClusterError(stall_diagnosis.describe_apply_delay(delay_s), node=node.name)
-        return delayed | self.find_paused_replicas(replicas)
+        return delayed | self._find_paused_replicas(replicas)
 
     @connection_reuse.reuse_connections()
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
@@ -460,14 +452,14 @@ class Cluster(UserFacing):
             log.warning("not waiting for a subscriber. %s", cause)
 
     @connection_reuse.reuse_connections()
-    def wait_for_undelayed_replicas(self, deadline_s: float = 60.0, required: Collection[str] = ()) -> None:
-        """Wait as `wait_for_catchup` does, but skip `find_paused_or_delayed_replicas`, with a warning for each.
+    def _wait_for_undelayed_replicas(self, deadline_s: float = 60.0, required: Collection[str] = ()) -> None:
+        """Wait as `wait_for_catchup` does, but skip `_find_paused_or_delayed_replicas`, with a warning for each.
 
         The replicas named in `required` are never skipped. If one of them is paused, or delayed beyond the deadline,
         WaitTimeout is raised after 2 s.
         """
         skipped = {
-            name: cause for name, cause in self.find_paused_or_delayed_replicas().items() if name not in required
+            name: cause for name, cause in self._find_paused_or_delayed_replicas().items() if name not in required
         }
         for cause in skipped.values():
             log.warning("not waiting for a replica, which may lack the new data. %s", cause)
@@ -476,7 +468,7 @@ class Cluster(UserFacing):
     def _wait_for_replicas(
         self, deadline_s: float, skip: Collection[str], *, fail_early: bool, required: Collection[str] = ()
     ) -> None:
-        self.check_not_partitioned(primary := self.primary(), "no replica catches up")
+        self._check_not_partitioned(primary := self.primary(), "no replica catches up")
         deadline = time.monotonic() + deadline_s
         partitioned = self.partitioned()
         reachable = [
@@ -489,11 +481,11 @@ class Cluster(UserFacing):
                 raise ClusterError(disconnection.describe_disconnected(node))
             log.warning("not waiting for a replica. %s", disconnection.describe_disconnected(node))
             reachable.remove(node)
-        others = [node for node in self.member_nodes if node is not primary]
+        others = [node for node in self._member_nodes if node is not primary]
         upstreams = topology.read_upstreams(others) if len(reachable) < len(others) else {}
         # Check before the flush, so that even a diverged replica which this role cannot detect is short of the target.
         diverged = replica_lag.find_diverged_replicas(primary, reachable)
-        with primary.own_session() as connection:
+        with primary._own_session() as connection:
             target = sql.flush_wal(connection)
         for node in [node for node in reachable if node.name not in skip]:
             chain = topology.list_upstream_chain(node, upstreams)
@@ -504,7 +496,7 @@ class Cluster(UserFacing):
             if node in diverged and fail_early and node.name not in required:
                 log.warning("not waiting for a replica. %s", self._explain_divergence(node, primary))
                 continue
-            with node.own_session() as connection:
+            with node._own_session() as connection:
                 self._check_catches_up(node, connection, target, deadline_s)
                 left_s = max(0.0, deadline - time.monotonic())
                 if node not in diverged:
@@ -517,7 +509,7 @@ class Cluster(UserFacing):
         reason = f"the replica has diverged, and cannot catch up: it has replayed WAL that {primary.name} never had"
         remedy = make_text_remedy(f"rebuild it from a base backup of {primary.name}")
         if self.provider != "attach":
-            remedy = self.make_remedy("rejoin", "discards that WAL", node=node.name)
+            remedy = self._make_remedy("rejoin", "discards that WAL", node=node.name)
         return WaitTimeout(reason, node=node.name, remedy=remedy)
 
     def _wait_for_replay(
@@ -600,7 +592,7 @@ class Cluster(UserFacing):
         Raises ClusterError with the cause if archiving is off or archive_command fails, and WaitTimeout.
         """
         if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
-            self.check_may_be_changed(Operation.SWITCH_WAL)
+            self._check_may_be_changed(Operation.SWITCH_WAL)
         archiving.wait_for_archive(self.primary(), deadline_s)
 
     @contextlib.contextmanager
@@ -667,26 +659,26 @@ class Cluster(UserFacing):
 
     def partitioned(self) -> set[str]:
         """Return the names of the nodes that `partition` has separated from the others."""
-        return self.network.partitioned() if self.network else set()
+        return self._network.partitioned() if self._network else set()
 
-    def nodes_partitioned_from(self, primary: Node) -> set[str]:
+    def _nodes_partitioned_from(self, primary: Node) -> set[str]:
         """Return the nodes that are partitioned from `primary`; pg_stat_replication may still list them."""
         partitioned = self.partitioned()
         return {
             node.name for node in self.nodes if node.name != primary.name and partitioned & {node.name, primary.name}
         }
 
-    def check_not_partitioned(self, node: Node, consequence: str) -> None:
+    def _check_not_partitioned(self, node: Node, consequence: str) -> None:
         """Raise ClusterError if `node` is partitioned. `consequence` describes what the partition prevents."""
         if node.name in self.partitioned():
             remedy = make_text_remedy(f"`cluster.heal({node.name!r})` ends the partition")
             raise ClusterError(f"the node is partitioned, so {consequence}", node=node.name, remedy=remedy)
 
     def _require_network(self, verb: Operation) -> SupportsNetworkFaults:
-        if self.network is None:
-            self.check_may_be_changed(verb)
+        if self._network is None:
+            self._check_may_be_changed(verb)
             raise ClusterError(f"cluster {self.name} cannot be {verb}: it has no relays between its nodes")
-        return self.network
+        return self._network
 
     # --- which node is primary --------------------------------------------------------------------------------------
     # The methods below import ha.failover themselves, because that package imports this module.
@@ -723,7 +715,7 @@ class Cluster(UserFacing):
         """
         from labkit.ha.failover import Policy, entry_points
 
-        self.check_may_be_changed(Operation.FAILOVER)
+        self._check_may_be_changed(Operation.FAILOVER)
         successor, failed = self._resolve_node_name(to), self._resolve_node_name(old)
         policy = Policy(accept_data_loss=accept_data_loss, fences=fence)
         with self._operation("failover"):
@@ -741,7 +733,7 @@ class Cluster(UserFacing):
         """
         from labkit.ha.failover import entry_points
 
-        self.check_may_be_changed(Operation.SWITCHOVER)
+        self._check_may_be_changed(Operation.SWITCHOVER)
         with self._operation("switchover"):
             return entry_points.switch_over(self, self._resolve_node_name(to))
 
@@ -755,7 +747,7 @@ class Cluster(UserFacing):
         """
         from labkit.ha.failover import entry_points
 
-        self.check_may_be_changed(Operation.REJOIN)
+        self._check_may_be_changed(Operation.REJOIN)
         target = self.node(node)
         with self._operation("rejoin", target.name):
             mark_effect()
@@ -783,7 +775,7 @@ def _check_running(nodes: Iterable[Node]) -> None:
 
 def _explain_delayed_streaming(node: Node, min_delay_s: float) -> str | None:
     """Return an explanation if a recovery_min_apply_delay above `min_delay_s` keeps the WAL receiver from starting."""
-    with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
+    with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2) as connection:
         is_waiting = connection.execute("SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay'").rowcount
         delay_s = stall_diagnosis.read_apply_delay_s(connection)
         if is_waiting and delay_s > min_delay_s and not sql.has_wal_receiver(connection):

@@ -55,7 +55,7 @@ def read_configurations(nodes: Iterable[Node]) -> dict[str, ServerConfiguration]
     configurations = {}
     for node in nodes:
         try:
-            with node.own_session() as connection:
+            with node._own_session() as connection:
                 configurations[node.name] = _read_configuration(connection)
         except ClusterError as error:
             print_notice(f"{node.name}: its settings are not recorded: {error.reason}", in_hand_in=True)

@@ -51,7 +51,7 @@ def disconnect(node: Node, deadline_s: float) -> None:
     """Stop a replica's streaming, or change nothing. See `Node.disconnect`."""
     if not isinstance(node.control, SupportsOfflineFileAccess):
         raise Declined("labkit does not disconnect an attached server", node=node.name)
-    with node.own_session() as connection:
+    with node._own_session() as connection:
         _check_can_disconnect(connection)
         own_slot = read_own_slot(connection)
         holder = None if own_slot else _find_slot_holder(node, connection)
@@ -63,7 +63,7 @@ def disconnect(node: Node, deadline_s: float) -> None:
                 on_failure.callback(sql.reload_configuration, connection)
                 on_failure.callback(_write_slot_setting, connection, own_slot)
             if holder:
-                with holder.own_session() as source:
+                with holder._own_session() as source:
                     sql.create_slot(source, format_held_slot_name(node.name))
             _stop_wal_receiver(node, connection, missing_slot, deadline_s)
             on_failure.pop_all()
@@ -86,7 +86,7 @@ def _find_slot_holder(node: Node, connection: sql.Connection) -> Node:
     """Return the upstream of a replica that uses no slot. Raises Declined unless it can hold one."""
     if (upstream := _find_responsive_upstream(node, connection)) is None:
         raise Declined("the replica cannot be disconnected: no upstream responds that could retain its WAL")
-    with upstream.own_session() as source:
+    with upstream._own_session() as source:
         if not sql.fetch_row(source, _HAS_FREE_SLOT_QUERY, [format_held_slot_name(node.name)])[0]:
             remedy = make_text_remedy("drop an unused slot, or raise max_replication_slots and restart the server")
             raise Declined(f"no replication slot is free to retain the WAL that {node.name} will need", remedy=remedy)
@@ -108,7 +108,7 @@ def _stop_wal_receiver(node: Node, connection: sql.Connection, missing_slot: str
 
 def reconnect(node: Node, deadline_s: float) -> None:
     """Undo `disconnect`, and wait for the missed WAL if the upstream responds. See `Node.reconnect`."""
-    with node.own_session() as connection:
+    with node._own_session() as connection:
         if not has_disconnect_setting(connection):
             _finish_reconnect(node, connection, deadline_s)
             return
@@ -116,7 +116,7 @@ def reconnect(node: Node, deadline_s: float) -> None:
             raise Declined("labkit does not reconnect an attached server")
         upstream = _find_responsive_upstream(node, connection) if sql.read_role(connection) == "replica" else None
         if upstream and (own_slot := read_own_slot(connection)):
-            with upstream.own_session() as source:
+            with upstream._own_session() as source:
                 sql.create_slot(source, own_slot)
         with announce_operation(node, "reconnect", node.name):
             restore_slot_setting(connection)
@@ -124,7 +124,7 @@ def reconnect(node: Node, deadline_s: float) -> None:
             wait_until(lambda: not has_disconnect_setting(connection), _CATCHUP_S, "the configuration reload", node)
             if upstream:
                 _wait_for_missed_wal(node, connection, upstream, deadline_s)
-    release_held_slots(node.cluster_nodes, [node])
+    release_held_slots(node._cluster_nodes, [node])
 
 
 def _finish_reconnect(node: Node, connection: sql.Connection, deadline_s: float) -> None:
@@ -146,11 +146,11 @@ def _finish_reconnect(node: Node, connection: sql.Connection, deadline_s: float)
                 _wait_for_missed_wal(node, connection, upstream, deadline_s - first_wait_s)
             else:
                 log.warning("%s is not disconnected, but receives no WAL: %s", node.name, error.reason)
-    release_held_slots(node.cluster_nodes, [node])
+    release_held_slots(node._cluster_nodes, [node])
 
 
 def _wait_for_missed_wal(node: Node, connection: sql.Connection, upstream: Node, deadline_s: float) -> None:
-    with upstream.own_session() as source:
+    with upstream._own_session() as source:
         check, target = StreamingCheck(node.name, connection, source, set()), _read_sendable_lsn(source)
 
         def is_done() -> bool:
@@ -174,21 +174,21 @@ def _read_sendable_lsn(source: sql.Connection) -> int:
 def find_named_upstream(node: Node, primary_conninfo: str) -> Node | None:
     """Return the other node that a replica's primary_conninfo names, with or without the default port."""
     with_port = make_conninfo("port=5432", **conninfo_to_dict(primary_conninfo))
-    return topology.find_upstream(with_port, (other for other in node.cluster_nodes if other.name != node.name))
+    return topology.find_upstream(with_port, (other for other in node._cluster_nodes if other.name != node.name))
 
 
 def _find_responsive_upstream(node: Node, connection: sql.Connection) -> Node | None:
     """Return the node that a replica is configured to stream from; None if it is unresponsive or unknown."""
     if not (conninfo := sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]):
         return None
-    others = [other for other in node.cluster_nodes if other.name != node.name]
+    others = [other for other in node._cluster_nodes if other.name != node.name]
     named = find_named_upstream(node, conninfo)
     # primary_conninfo may name an alias or a proxy. Then look for the replica's slot or its WAL sender.
     slot, roles = read_own_slot(connection) or format_held_slot_name(node.name), {}
     for other in [named] if named else others:
         with contextlib.suppress(ClusterError), _open_session(other) as source:
             clients = {row["client_addr"] for row in sql.read_pg_stat_replication(source)}
-            if named or slot in sql.list_physical_slots(source) or clients & {*node.list_client_addresses()}:
+            if named or slot in sql.list_physical_slots(source) or clients & {*node._list_client_addresses()}:
                 return other
             roles[other] = sql.read_role(source)
     primaries = [other for other, role in roles.items() if role == "primary"]
@@ -199,7 +199,7 @@ def _find_responsive_upstream(node: Node, connection: sql.Connection) -> Node | 
 def _open_session(node: Node) -> Iterator[sql.Connection]:
     if node.is_frozen():
         raise ClusterError("the node is frozen", node=node.name)
-    with node.own_session(connect_timeout=2) as connection:
+    with node._own_session(connect_timeout=2) as connection:
         yield connection
 
 

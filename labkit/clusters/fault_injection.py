@@ -44,7 +44,7 @@ def heal_fault(node: Node, fault: str) -> None:
     """Undo a fault. If that starts the server, wait until it is ready. Raises ClusterError, WaitTimeout."""
     getattr(node.control, method := NODE_FAULTS[fault].heal)()
     if method == "start":
-        node.wait_ready()
+        node._wait_ready()
 
 
 @contextlib.contextmanager
@@ -59,7 +59,7 @@ def hold_fault(node: Node, fault: str) -> Iterator[SignalTiming]:
 
 def stop_wal_receiver(node: Node, deadline_s: float = 10.0) -> None:
     """Clear a replica's primary_conninfo and wait for its WAL receiver to stop. Raises ClusterError, WaitTimeout."""
-    with node.own_session() as connection:
+    with node._own_session() as connection:
         if sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]:
             sql.alter_system_and_reload(connection, {"primary_conninfo": ""})
         wait_until(lambda: not sql.has_wal_receiver(connection), deadline_s, "the WAL receiver to stop", node)

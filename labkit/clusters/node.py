@@ -16,7 +16,6 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.faults import NODE_FAULTS
-from labkit._internal.listed_members import UserFacing
 from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import (
@@ -62,7 +61,7 @@ _DIAGNOSE_AFTER_S = 0.1
 _LABKIT_CONNECTION_OPTIONS = ("application_name", "connect_timeout")
 
 
-class Node(UserFacing):
+class Node:
     """One server of a cluster, such as `cluster.primary()` or `cluster.node("pg2")`.
 
     Attributes:
@@ -70,11 +69,6 @@ class Node(UserFacing):
         host, port: the address that clients connect to. `url` has the same address plus the credentials.
     """
 
-    _UNLISTED = (
-        *("addresses", "application_name", "build_replication_settings", "cluster_nodes", "own_conninfo", "passfile"),
-        *("peer", "relay", "replication_address", "repoint_without_waiting", "session", "source", "wait_following"),
-        *("identity", "list_client_addresses", "own_connection", "own_session", "update_membership", "wait_ready"),
-    )
     _honours_pgservice = False
     _has_ha_manager = False
 
@@ -91,24 +85,24 @@ class Node(UserFacing):
         socket: str | None = None,
     ) -> None:
         self.name, self.host, self.port, self.control = name, host, port, control
-        self._peer = peer or (host, port)
-        self.relay: Callable[[], tuple[str, int] | None] | None = None
+        self._direct_peer = peer or (host, port)
+        self._relay: Callable[[], tuple[str, int] | None] | None = None
         """A function that returns the address of the fault-injecting TCP relay in front of this node, if any."""
-        self._socket = {self._peer: (socket, port)} if socket else {}
-        self.passfile = passfile
+        self._socket = {self._direct_peer: (socket, port)} if socket else {}
+        self._passfile = passfile
         """The path of the server's passfile for replication. If None, the password goes into primary_conninfo."""
         self._passwords = passwords
         self._options = dict(connection_options or {})
-        self.application_name: str | None = name
+        self._application_name: str | None = name
         """This node's application_name in the primary's pg_stat_replication; None if several nodes share it."""
-        self.cluster_nodes: Sequence[Node] = ()
+        self._cluster_nodes: Sequence[Node] = ()
         """All nodes of this node's cluster, itself included."""
 
     def __repr__(self) -> str:
         return f"Node({self.name!r}, {self.host!r}, {self.port})"
 
     @property
-    def identity(self) -> Hashable:
+    def _identity(self) -> Hashable:
         """A value that is equal for all Node objects of one server."""
         return self.host, self.port
 
@@ -139,16 +133,16 @@ class Node(UserFacing):
         return require_embedded_server(self, "data_directory").data_directory
 
     @property
-    def peer(self) -> tuple[str, int]:
+    def _peer(self) -> tuple[str, int]:
         """The host and port at which the other nodes reach this one."""
-        return (self.relay() if self.relay else None) or self._peer
+        return (self._relay() if self._relay else None) or self._direct_peer
 
-    @peer.setter
-    def peer(self, address: tuple[str, int]) -> None:
-        self._peer = address
+    @_peer.setter
+    def _peer(self, address: tuple[str, int]) -> None:
+        self._direct_peer = address
 
     @property
-    def replication_address(self) -> tuple[str, int]:
+    def _replication_address(self) -> tuple[str, int]:
         """The host and port that replicas, pg_basebackup and pg_rewind use to connect to this node.
 
         This is normally `peer`. Before PostgreSQL 16, the host is the folder of the server's Unix socket instead, to
@@ -156,14 +150,14 @@ class Node(UserFacing):
         that user the password. No other user can listen on the socket. If `peer` is a TCP relay, as under an HA
         manager, the relay is used in every version.
         """
-        return self._socket.get(self.peer, self.peer)
+        return self._socket.get(self._peer, self._peer)
 
     @property
-    def addresses(self) -> set[tuple[str, int]]:
+    def _addresses(self) -> set[tuple[str, int]]:
         """Every host and port that a replica's primary_conninfo may use for this node."""
-        return {self.peer, self.replication_address}
+        return {self._peer, self._replication_address}
 
-    def list_client_addresses(self) -> list[str]:
+    def _list_client_addresses(self) -> list[str]:
         """Return the values of client_addr that identify this node in pg_stat_replication; empty if none does."""
         return []
 
@@ -266,8 +260,8 @@ class Node(UserFacing):
 
     @connection_reuse.reuse_connections()
     def _drop_unused_slots(self) -> None:
-        topology.drop_abandoned_slots([self], self.cluster_nodes)
-        disconnection.release_held_slots([self], self.cluster_nodes)
+        topology.drop_abandoned_slots([self], self._cluster_nodes)
+        disconnection.release_held_slots([self], self._cluster_nodes)
 
     def kill(self) -> None:
         """Crash the server, with SIGKILL to all its processes: `cluster.primary().kill()`.
@@ -307,7 +301,7 @@ class Node(UserFacing):
                 manual_start.start_node(self, deadline_s, signal, settings)
             else:
                 self.control.start()
-                self.wait_ready(deadline_s)
+                self._wait_ready(deadline_s)
             self._drop_unused_slots()
 
     def run(self, program: str, *arguments: str | float | os.PathLike[str], deadline_s: float = 600.0) -> str:
@@ -365,7 +359,7 @@ class Node(UserFacing):
             self.control.set_cpu_limit(unwrap_numpy(cpus))
             mark_effect()
 
-    def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
+    def _own_conninfo(self, user: User = "admin", **options: str | int) -> str:
         """Return the connection string that labkit itself connects with: `conninfo()` plus two safeguards.
 
         First, it requires SCRAM, so that a process which has taken a dead server's port gets no password. Second, it
@@ -409,12 +403,12 @@ class Node(UserFacing):
         text of an SQL_ASCII database is read as UTF-8; with `client_encoding="SQL_ASCII"`, as bytes.
         """
         try:
-            connection = self._open_connection(self.own_conninfo(user), **kwargs)
+            connection = self._open_connection(self._own_conninfo(user), **kwargs)
             encodings = {connection.pgconn.parameter_status(name) for name in (b"server_encoding", b"client_encoding")}
             if encodings != {b"SQL_ASCII"} or "client_encoding" in kwargs:
                 return connection
             connection.close()  # psycopg would return all text as bytes, and RESET ALL would undo a SET
-            return self._open_connection(self.own_conninfo(user, client_encoding="UTF8"), **kwargs)
+            return self._open_connection(self._own_conninfo(user, client_encoding="UTF8"), **kwargs)
         except psycopg.OperationalError as error:
             raise ClusterError(f"no connection to port {self.port}: {error}".rstrip(), node=self.name) from error
 
@@ -429,7 +423,7 @@ class Node(UserFacing):
         defaults: dict[str, Any] = {"autocommit": True, "cursor_factory": self._cursor_class}
         return psycopg.connect(conninfo, **(defaults | kwargs))
 
-    def own_connection(self, **kwargs: Any) -> Connection:
+    def _own_connection(self, **kwargs: Any) -> Connection:
         """Connect for labkit's own queries: as `connect` does, but with search_path pinned to pg_catalog."""
         connection = self.connect(**kwargs)
         if not sql.is_responsive(
@@ -448,9 +442,9 @@ class Node(UserFacing):
         """
         return self._open_session(partial(self.connect, **kwargs), sql.RESET_SEARCH_PATH, self._cursor_class)
 
-    def own_session(self, **kwargs: Any) -> contextlib.AbstractContextManager[Connection]:
+    def _own_session(self, **kwargs: Any) -> contextlib.AbstractContextManager[Connection]:
         """Open a `session` with search_path pinned to pg_catalog, for queries that touch none of the user's tables."""
-        return self._open_session(partial(self.own_connection, **kwargs), sql.PIN_SEARCH_PATH, RetryingCursor)
+        return self._open_session(partial(self._own_connection, **kwargs), sql.PIN_SEARCH_PATH, RetryingCursor)
 
     @contextlib.contextmanager
     def _open_session(
@@ -475,7 +469,7 @@ class Node(UserFacing):
 
     def role(self) -> Role:
         """Return the node's role, from pg_is_in_recovery(). Raises ClusterError if the server is unreachable."""
-        with self.own_session() as connection:
+        with self._own_session() as connection:
             return sql.read_role(connection)
 
     def lsn(self) -> WalPosition:
@@ -489,12 +483,12 @@ class Node(UserFacing):
         None. `received` is also None if the replica has not streamed since its start. `role` is "primary" or "replica",
         and `highest_lsn` is the highest of the four. Raises ClusterError if the server is unreachable.
         """
-        with self.own_session() as connection:
+        with self._own_session() as connection:
             return sql.read_wal_position(connection)
 
     def settings(self, names: Iterable[str]) -> dict[str, str]:
         """Return one or several settings by name, as SHOW formats them. Raises ClusterError for an unknown name."""
-        with self.own_session() as connection:
+        with self._own_session() as connection:
             return sql.read_settings(connection, [names] if isinstance(names, str) else names)
 
     def configure(self, settings: Mapping[str, reconfiguration.SettingValue], *, restart: bool = False) -> None:
@@ -511,7 +505,7 @@ class Node(UserFacing):
         """
         if self.is_standalone and isinstance(settings, Mapping):
             with contextlib.suppress(psycopg.ProgrammingError):  # the server reports a malformed value
-                if upstream := find_upstream(str(settings.get("primary_conninfo") or ""), self.cluster_nodes):
+                if upstream := find_upstream(str(settings.get("primary_conninfo") or ""), self._cluster_nodes):
                     topology.check_has_no_own_wal(self, upstream)
         for message in reconfiguration.configure_node(self, settings, restart=restart):
             warnings.warn(message, stacklevel=2)
@@ -522,10 +516,10 @@ class Node(UserFacing):
 
     def reload(self) -> None:
         """Reload the server's configuration files, with pg_reload_conf()."""
-        with self.own_session() as connection:
+        with self._own_session() as connection:
             sql.reload_configuration(connection)
 
-    def wait_ready(self, deadline_s: float = 60.0, database: str = DATABASE) -> None:
+    def _wait_ready(self, deadline_s: float = 60.0, database: str = DATABASE) -> None:
         """Wait until the server responds to a query in `database`.
 
         Raises WaitTimeout, or ClusterError at once if the server has exited.
@@ -535,7 +529,7 @@ class Node(UserFacing):
             if not self.control.running():
                 raise ClusterError("the server exited during startup", node=self.name, log_tail=self.control.log_tail())
             try:
-                with self._open_connection(self.own_conninfo(dbname=database), connect_timeout=2) as connection:
+                with self._open_connection(self._own_conninfo(dbname=database), connect_timeout=2) as connection:
                     connection.execute("SELECT 1")
             except psycopg.OperationalError:
                 return False
@@ -548,7 +542,7 @@ class Node(UserFacing):
 
         Raises ClusterError, without promoting, if the preflight checks find a problem; also raises WaitTimeout.
         """
-        with self.own_session() as connection:
+        with self._own_session() as connection:
             if problems := promotion.find_preflight_problems(connection):
                 raise ClusterError("; ".join(problems), node=self.name)
             if required := replay_blockers.find_settings_too_low_for_pending_wal(self.control, connection):
@@ -598,8 +592,8 @@ class Node(UserFacing):
         to = self._resolve_upstream(to)
         with (
             announce_operation(self, "repoint", self.name),
-            to.own_session() as source,
-            self.own_session() as connection,
+            to._own_session() as source,
+            self._own_session() as connection,
         ):
             if sql.read_role(connection) == "primary":
                 if self.is_standalone:
@@ -609,21 +603,21 @@ class Node(UserFacing):
                 raise ClusterError("a primary cannot be repointed", remedy=remedy)
             topology.check_can_follow(self, to)
             with topology.drop_custom_slot_on_exit(self, connection):
-                self.repoint_without_waiting(to, connection, source)
-                self.wait_following(to, connection, deadline_s, source)
-            topology.drop_abandoned_slots([node for node in self.cluster_nodes if node not in (self, to)], [self])
-            disconnection.release_held_slots(self.cluster_nodes, [self])
+                self._repoint_without_waiting(to, connection, source)
+                self._wait_following(to, connection, deadline_s, source)
+            topology.drop_abandoned_slots([node for node in self._cluster_nodes if node not in (self, to)], [self])
+            disconnection.release_held_slots(self._cluster_nodes, [self])
             if sql.read_role(source) == "replica":
                 topology.warn_if_commits_hang(self)
 
     def _resolve_upstream(self, to: Node | str) -> Node:
         """Return the node that `to` is or names. Raises BadInput."""
-        found = to if isinstance(to, Node) else next((node for node in self.cluster_nodes if node.name == to), None)
+        found = to if isinstance(to, Node) else next((node for node in self._cluster_nodes if node.name == to), None)
         if found is None:
-            raise BadInput(f"to: {to!r:.60} is not among {', '.join(node.name for node in self.cluster_nodes)}")
+            raise BadInput(f"to: {to!r:.60} is not among {', '.join(node.name for node in self._cluster_nodes)}")
         return found
 
-    def repoint_without_waiting(self, to: Node, connection: Connection, source: Connection | None = None) -> None:
+    def _repoint_without_waiting(self, to: Node, connection: Connection, source: Connection | None = None) -> None:
         """Configure this replica to stream from `to`, over the superuser connection `connection`, without waiting.
 
         `source` is a connection to the node `to`. It is used to create this replica's slot there, because replication
@@ -631,9 +625,9 @@ class Node(UserFacing):
         """
         if source is not None:
             sql.create_slot(source, self.name)
-        sql.alter_system_and_reload(connection, self.build_replication_settings(to))
+        sql.alter_system_and_reload(connection, self._build_replication_settings(to))
 
-    def build_replication_settings(self, to: Node) -> dict[str, str]:
+    def _build_replication_settings(self, to: Node) -> dict[str, str]:
         """Return the settings that make this node stream from `to`: primary_conninfo and primary_slot_name."""
         return {"primary_conninfo": self.source(to), "primary_slot_name": self.name}
 
@@ -643,14 +637,14 @@ class Node(UserFacing):
         PostgreSQL logs primary_conninfo whenever it changes. To keep the password out of the log, the value names the
         node's passfile instead, if the node has one.
         """
-        host, port = primary.replication_address
+        host, port = primary._replication_address
         keywords = conninfo_to_dict(primary.conninfo("replication", application_name=self.name, host=host, port=port))
-        if self.passfile is not None:
+        if self._passfile is not None:
             del keywords["password"]
-            keywords["passfile"] = self.passfile
+            keywords["passfile"] = self._passfile
         return make_conninfo("", **keywords)
 
-    def wait_following(
+    def _wait_following(
         self, to: Node, connection: Connection, deadline_s: float = 30.0, source: Connection | None = None
     ) -> None:
         """Wait until this replica streams steadily from `to`. `source` is an open connection to `to`, if available.
@@ -659,10 +653,10 @@ class Node(UserFacing):
         never had, or needs WAL that `to` has removed.
         """
         if source is None:
-            with to.own_session() as upstream:
-                self.wait_following(to, connection, deadline_s, upstream)
+            with to._own_session() as upstream:
+                self._wait_following(to, connection, deadline_s, upstream)
             return
-        check = StreamingCheck(self.name, connection, source, to.addresses)
+        check = StreamingCheck(self.name, connection, source, to._addresses)
         diagnose_at = time.monotonic() + min(_DIAGNOSE_AFTER_S, deadline_s / 2)
 
         def is_streaming() -> bool:
@@ -674,9 +668,9 @@ class Node(UserFacing):
 
         with explain_password_on_timeout(self, to):
             wait_until(is_streaming, deadline_s, f"WAL streaming from {to.name}", self)
-        self.update_membership()
+        self._update_membership()
 
-    def update_membership(self) -> None:
+    def _update_membership(self) -> None:
         """Make a standalone node a member of its cluster if it streams from a member."""
         if self.is_standalone:
             from labkit.clusters.providers.embedded import manual_start
@@ -704,7 +698,7 @@ def _resolve_role_name(user: str) -> str:
 
 def is_node_replay_paused(node: Node) -> bool:
     """Return whether `node` is a reachable replica whose WAL replay is paused."""
-    with contextlib.suppress(ClusterError), node.own_session() as connection:
+    with contextlib.suppress(ClusterError), node._own_session() as connection:
         return sql.read_role(connection) == "replica" and sql.is_replay_paused(connection)
     return False
 
@@ -741,10 +735,10 @@ def _would_start_as_primary(node: Node) -> bool:
 def find_streaming_failures(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:
     """Map the name of each replica that can never stream from `primary` to the reason. Raises ClusterError."""
     reasons = {}
-    with primary.own_session() as source:
+    with primary._own_session() as source:
         for node in replicas:
-            with contextlib.suppress(ClusterError), node.own_session() as connection:
-                check = StreamingCheck(node.name, connection, source, primary.addresses)
+            with contextlib.suppress(ClusterError), node._own_session() as connection:
+                check = StreamingCheck(node.name, connection, source, primary._addresses)
                 if problem := check.explain_failure_after_recheck(primary.name):
                     reasons[node.name] = problem
     return reasons
@@ -753,7 +747,7 @@ def find_streaming_failures(primary: Node, replicas: Iterable[Node]) -> dict[str
 def query_role_or_none(node: Node) -> Role | None:
     """Return the role that the server reports; None if it accepts no connection within two seconds."""
     try:
-        with node.own_session(connect_timeout=2) as connection:  # short, because a hung server never responds
+        with node._own_session(connect_timeout=2) as connection:  # short, because a hung server never responds
             return sql.read_role(connection)
     except ClusterError:
         return None

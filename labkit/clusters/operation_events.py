@@ -70,7 +70,7 @@ def mark_effect(at_ns: int | None = None) -> None:
 @contextlib.contextmanager
 def listen_for_operations(nodes: Iterable[Node], listener: OperationListener) -> Iterator[None]:
     """Call `listener` for each operation that this process performs on one of `nodes` during the with-block."""
-    _listeners[listener] = {node.identity for node in nodes}
+    _listeners[listener] = {node._identity for node in nodes}
     try:
         yield
     finally:
@@ -113,5 +113,5 @@ def announce_operation(node: Node, verb: str, /, *targets: str, **arguments: str
     finally:
         _is_nested.reset(token)
     for listener, identities in [] if _is_nested.get() else list(_listeners.items()):
-        if node.identity in identities:
+        if node._identity in identities:
             listener(operation, effect.at_ns)

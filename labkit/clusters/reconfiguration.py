@@ -196,7 +196,7 @@ def _warn_about_unknown_standbys(node: Node, connection: sql.Connection, standby
     names = {name.lower() for name in list_standby_names(standby_names or "")}
     if not names:
         return []
-    known = {other.application_name or other.name for other in node.cluster_nodes}
+    known = {other._application_name or other.name for other in node._cluster_nodes}
     known |= sql.list_streaming_replicas(connection, 0)
     if names & {"*", *map(str.lower, known)}:
         return []
@@ -250,7 +250,7 @@ def _select_higher(required: Mapping[str, int], values: Mapping[str, int]) -> di
 def _read_primary_requirements(replica: Node) -> dict[str, int]:
     """Return the primary's values of the settings that a replica must match; empty if no primary responds."""
     for other in _list_other_nodes(replica):
-        with contextlib.suppress(ClusterError), other.own_session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), other._own_session(connect_timeout=2) as connection:
             if sql.read_role(connection) == "primary":
                 current = sql.read_settings_fast(connection, replay_blockers.REQUIRED_SETTING_NAMES)
                 return {name: int(value) for name, value in current.items()}
@@ -270,7 +270,7 @@ def _wait_for_lower_pg_control(replica: Node, values: Mapping[str, int]) -> dict
 def _warn_about_lower_replicas(primary: Node, new_values: Mapping[str, int], *, restart: bool) -> list[str]:
     warnings = []
     for other in _list_other_nodes(primary) if new_values else ():
-        with contextlib.suppress(ClusterError), other.own_session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), other._own_session(connect_timeout=2) as connection:
             if too_low := replay_blockers.find_settings_below_required(new_values, connection):
                 reason = replay_blockers.describe_replay_pause(too_low, yet=restart)
                 call = f"cluster.node({other.name!r}).configure({too_low}, restart=True)"
@@ -298,18 +298,18 @@ def start_replica_after_lowered_settings(replica: Node, deadline_s: float) -> bo
     try:
         control.write_file(_AUTO_CONF, f"{auto_conf}\n{conf_files.render_settings(too_low)}")
         replica.control.start()
-        replica.wait_ready(deadline_s)
+        replica._wait_ready(deadline_s)
     finally:
         control.write_file(_AUTO_CONF, auto_conf)
     if not _wait_for_lower_pg_control(replica, own):  # a delayed replica keeps the earlier values for now
         replica.control.stop()
         replica.control.start()
-        replica.wait_ready(deadline_s)
+        replica._wait_ready(deadline_s)
     return True
 
 
 def _list_other_nodes(node: Node) -> list[Node]:
-    return [other for other in node.cluster_nodes if other.name != node.name]
+    return [other for other in node._cluster_nodes if other.name != node.name]
 
 
 @contextlib.contextmanager
@@ -353,7 +353,7 @@ def _restart_or_roll_back(node: Node, old_auto_conf: str, replicas: Collection[s
 
 def _wait_for_reconnection(node: Node, replicas: Collection[str]) -> list[str]:
     """Wait until `replicas` stream from `node` again. Return those that still do not at the deadline."""
-    with contextlib.suppress(ClusterError), node.own_session() as connection:
+    with contextlib.suppress(ClusterError), node._own_session() as connection:
 
         def list_missing() -> list[str]:
             return sorted(set(replicas) - sql.list_streaming_replicas(connection, 0))

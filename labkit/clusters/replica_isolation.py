@@ -13,7 +13,7 @@ from labkit.errors import Declined
 
 def is_asynchronous(primary: Node) -> bool:
     """Return whether a primary's synchronous_standby_names is empty."""
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         return sync_replication.read_sync_setting(connection).mode == "off"
 
 

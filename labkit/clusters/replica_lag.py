@@ -38,12 +38,12 @@ def match_replication_rows(nodes: Collection[Node], rows: Iterable[dict[str, Any
 
     Rows of other clients are skipped. If a node has several rows, the last one counts.
     """
-    addresses = {node.name: node.list_client_addresses() for node in nodes}
+    addresses = {node.name: node._list_client_addresses() for node in nodes}
     matched: dict[str, dict[str, Any]] = {}
     for row in rows:
         senders = [node for node in nodes if row["client_addr"] in addresses[node.name]]
         if len(senders) != 1:
-            senders = [node for node in senders or nodes if node.application_name == row["application_name"]]
+            senders = [node for node in senders or nodes if node._application_name == row["application_name"]]
         matched |= {node.name: row for node in senders}
     return matched
 
@@ -59,7 +59,7 @@ def find_diverged_replicas(primary: Node, replicas: Iterable[Node]) -> list[Node
     """Return the replicas that have replayed WAL which the primary never had. Skip those that cannot be queried."""
     diverged = []
     for node in replicas:
-        with contextlib.suppress(ClusterError), primary.own_session() as source, node.own_session() as connection:
+        with contextlib.suppress(ClusterError), primary._own_session() as source, node._own_session() as connection:
             if timeline_history.has_diverged(connection, source):
                 diverged.append(node)
     return diverged
@@ -67,9 +67,9 @@ def find_diverged_replicas(primary: Node, replicas: Iterable[Node]) -> list[Node
 
 def measure_connected_lag_s(primary: Node, replica: Node, replay_lag_s: float | None) -> float | None:
     """Return the lag in seconds of a replica that pg_stat_replication shows as behind, with this `replay_lag_s`."""
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         row = connection.execute(
-            _FEEDBACK_QUERY, [replica.application_name, replica.list_client_addresses()]
+            _FEEDBACK_QUERY, [replica._application_name, replica._list_client_addresses()]
         ).fetchone()
     if row is None or row[1] is None or row[1] < _RECENT_FEEDBACK_S:
         return replay_lag_s
@@ -90,12 +90,12 @@ def measure_disconnected_lag(
     """
     row, last_commit_age_s = None, None
     if replica in responsive:
-        with contextlib.suppress(ClusterError), replica.own_session() as connection:
+        with contextlib.suppress(ClusterError), replica._own_session() as connection:
             row = connection.execute(_REPLAY_QUERY).fetchone()
             last_commit_age_s = row[1] if row else None
     for upstream in (primary, *responsive):
         if row is None:
-            with contextlib.suppress(ClusterError), upstream.own_session() as connection:
+            with contextlib.suppress(ClusterError), upstream._own_session() as connection:
                 row = connection.execute(_SLOT_QUERY, [replica.name]).fetchone()
     if row is None or row[0] is None:
         return None, None
@@ -126,7 +126,7 @@ def read_cascaded_rows(
     """
     rows: dict[str, dict[str, Any]] = {}
     for replica in replicas:
-        with contextlib.suppress(ClusterError), replica.own_session() as connection:
+        with contextlib.suppress(ClusterError), replica._own_session() as connection:
             matched = match_replication_rows(nodes, sql.read_pg_stat_replication(connection))
             rows |= {name: row | {"upstream": replica.name} for name, row in matched.items() if name not in direct}
 
@@ -148,7 +148,7 @@ def _read_missing_commit_age_s(primary: Node, replay_lsn: int) -> float | None:
     """
     if not isinstance(primary.control, SupportsOfflineFileAccess):
         return None
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         flushed, timeline, segment_bytes, now_s = connection.execute(_WAL_END_QUERY).fetchall()[0]
     if replay_lsn >= (flushed_lsn := parse_lsn(flushed)):
         return 0.0

@@ -48,10 +48,10 @@ def read_connection_failure(replica: Node) -> str:
 
 def describe_password_edit(replica: Node) -> str:
     """Return the edit that gives `replica` a valid replication password."""
-    if replica.passfile is not None:  # labkit has chosen the role and its password
+    if replica._passfile is not None:  # labkit has chosen the role and its password
         return (
             "if the password of labkit_replication was changed, with ALTER ROLE or in "
-            f"{replica.passfile}, restore the one in `.primary().conninfo('replication')`"
+            f"{replica._passfile}, restore the one in `.primary().conninfo('replication')`"
         )
     return (
         "append the keyword `password`, with the replication role's password, to primary_conninfo with "

@@ -40,7 +40,7 @@ def tabulate_replication_setup(nodes: Sequence[Node], *, defaults: bool = True) 
     """Return a table of strings with a column for each node. An unresponsive node has only a role."""
     columns = {node.name: {"role": "does not respond"} for node in nodes}
     for node in nodes:
-        with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2) as connection:
             columns[node.name] = _describe_node(node, connection, defaults)
     rows = dict.fromkeys(["role", "upstream", *_SETTINGS, *(row for column in columns.values() for row in column)])
     for row, unused in _UNUSED_FEATURES.items():

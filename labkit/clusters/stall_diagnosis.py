@@ -25,7 +25,7 @@ SELECT pg_is_wal_replay_paused(),
 
 def check_enough_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> None:
     """Raise Declined if commits would hang, because too few synchronous replicas connect by the deadline."""
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         needed = sync_replication.read_sync_setting(connection).guaranteed_replicas
 
         def count_standbys() -> int:  # assume that a replica is synchronous if this user cannot see its sync_state

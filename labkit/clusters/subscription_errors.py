@@ -52,7 +52,7 @@ class _Attempt:
 
 def describe_subscription_errors(node: Node) -> list[str]:
     """Describe each error that has just ended the latest worker of an enabled subscription; none if that is unknown."""
-    with OptionalReading(), node.own_session(connect_timeout=2) as connection:
+    with OptionalReading(), node._own_session(connect_timeout=2) as connection:
         with sql.open_short_transaction(connection):
             enabled = connection.execute("SELECT subname::text, subconninfo FROM pg_subscription WHERE subenabled")
             subscriptions = enabled.fetchall()

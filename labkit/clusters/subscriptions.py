@@ -59,7 +59,7 @@ def select_cluster_slots(subscriptions: Iterable[Sequence[str]], nodes: Collecti
 def subscribes_to_cluster(node: Node, connection: Connection) -> bool:
     """Return whether a node, queried through `connection`, has a subscription to a member of its cluster."""
     return node.is_standalone and bool(
-        select_cluster_slots(connection.execute(SUBSCRIPTIONS_QUERY), node.cluster_nodes)
+        select_cluster_slots(connection.execute(SUBSCRIPTIONS_QUERY), node._cluster_nodes)
     )
 
 
@@ -81,7 +81,7 @@ def read_subscribed_slots(nodes: Collection[Node]) -> dict[str, list[tuple[Node,
     standalone = [node for node in nodes if node.is_standalone]
     slots: dict[str, tuple[Node, LogicalSlot]] = {}
     for member in [node for node in nodes if standalone and not node.is_standalone and not node.is_frozen()]:
-        with contextlib.suppress(ClusterError), member.own_session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), member._own_session(connect_timeout=2) as connection:
             is_primary = connection.info.parameter_status("in_hot_standby") != "on"
             for slot in map(LogicalSlot._make, connection.execute(LOGICAL_SLOTS_QUERY)):
                 if is_primary or slot.slot_name not in slots:  # A replica may hold a synchronized copy of the slot.
@@ -108,7 +108,7 @@ def select_external_slots(
 def read_slowest_slots(primary: Node, nodes: Collection[Node]) -> dict[str, LogicalSlot]:
     """Map each subscriber to its slowest slot: first the nodes, then the primary's external subscribers."""
     subscribed = {name: [slot for _, slot in slots] for name, slots in read_subscribed_slots(nodes).items()}
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         on_primary = list(map(LogicalSlot._make, connection.execute(LOGICAL_SLOTS_QUERY)))
     slowest = {name: min(own, key=lambda s: (s.lsn, s.state == "streaming")) for name, own in subscribed.items()}
     return slowest | select_external_slots(on_primary, [{s.slot_name for s in own} for own in subscribed.values()])
@@ -116,7 +116,7 @@ def read_slowest_slots(primary: Node, nodes: Collection[Node]) -> dict[str, Logi
 
 def read_uncopied_tables(node: Node, database: str) -> list[tuple[str, str]]:
     """Return the rows of UNCOPIED_TABLES_QUERY in one database; none if it refuses connections."""
-    with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2, dbname=database) as connection:
+    with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2, dbname=database) as connection:
         return connection.execute(UNCOPIED_TABLES_QUERY).fetchall()
     return []
 
@@ -125,7 +125,7 @@ def find_unfinished_copies(nodes: Collection[Node]) -> dict[str, ClusterError]:
     """Map each responsive subscriber that has not copied all its tables from the cluster to an error naming them."""
     unfinished = {}
     for node in [node for node in nodes if node.is_standalone and not node.is_frozen()]:
-        with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2) as connection:
             slots, tables = select_cluster_slots(connection.execute(SUBSCRIPTIONS_QUERY), nodes), list[str]()
             for database, is_current in connection.execute(SUBSCRIBED_DATABASES_QUERY).fetchall():
                 rows = connection.execute(UNCOPIED_TABLES_QUERY) if is_current else read_uncopied_tables(node, database)
@@ -149,7 +149,7 @@ def query_kinds(nodes: Collection[Node]) -> dict[str, Kind | None]:
     kinds: dict[str, Kind | None] = {}
     for node in [node for node in nodes if node.is_standalone]:
         kinds[node.name] = None
-        with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2) as connection:
             has_subscription = connection.execute("SELECT FROM pg_subscription").rowcount
             kinds[node.name] = "subscriber" if has_subscription else "standalone"
     return kinds
@@ -157,6 +157,6 @@ def query_kinds(nodes: Collection[Node]) -> dict[str, Kind | None]:
 
 def _read_slot_names(node: Node, nodes: Collection[Node]) -> Container[str]:
     if not node.is_frozen():
-        with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2) as connection:
             return select_cluster_slots(connection.execute(SUBSCRIPTIONS_QUERY), nodes)
     return StoredSlotNames(node)

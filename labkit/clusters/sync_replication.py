@@ -93,7 +93,7 @@ def apply_sync_setting(
         node.configure(build_node_settings(setting, [name for name in standby_order if name != node.name]))
 
     with (
-        primary.own_session() as connection,
+        primary._own_session() as connection,
         restore_sync_settings_on_timeout(running) as previous,
         restore_primary_on_abort(primary, replicas),
     ):
@@ -177,7 +177,7 @@ def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: SyncReplic
     cascaded = list(topology.read_upstreams(replicas))
     wanted.check_satisfiable(len(nodes) - 1 - len(cascaded), cascaded=cascaded)
     for node in sorted((node for node in nodes if roles[node]), key=lambda node: roles[node] == "primary"):
-        with node.own_session() as connection:
+        with node._own_session() as connection:
             if (
                 roles[node] == "primary"
                 or read_sync_setting(connection).guaranteed_replicas >= wanted.guaranteed_replicas

@@ -43,7 +43,7 @@ def find_upstream(primary_conninfo: str, nodes: Iterable[Node]) -> Node | None:
     for host, port in zip(hosts, ports if len(ports) > 1 else ports * len(hosts), strict=False):
         spellings = {host, "127.0.0.1"} if host == "localhost" or host.startswith("/") else {host}
         for node in nodes:
-            if any(name in spellings and str(n) == port for name, n in (*node.addresses, (node.host, node.port))):
+            if any(name in spellings and str(n) == port for name, n in (*node._addresses, (node.host, node.port))):
                 return node
     return None
 
@@ -55,7 +55,7 @@ def read_primary_conninfo(node: Node) -> str | None:
             if isinstance(node.control, SupportsOfflineFileAccess) and "standby.signal" in node.control.list_files("."):
                 return node.control.read_setting("primary_conninfo")
         elif not node.is_frozen():
-            with node.own_session(connect_timeout=2) as connection:
+            with node._own_session(connect_timeout=2) as connection:
                 # pg_settings hides primary_conninfo from unprivileged users.
                 query = "SELECT setting FROM pg_settings WHERE name = 'primary_conninfo' AND pg_is_in_recovery()"
                 return next((str(setting) for (setting,) in connection.execute(query)), None)
@@ -86,8 +86,8 @@ def check_can_follow(replica: Node, to: Node) -> None:
         raise ClusterError(f"it cannot stream from {to.name}, which is no replica of the cluster", node=replica.name)
     check_has_no_own_wal(replica, to)
     chain = [to]
-    while chain[-1].identity != replica.identity:
-        upstream = read_upstream(chain[-1], replica.cluster_nodes)
+    while chain[-1]._identity != replica._identity:
+        upstream = read_upstream(chain[-1], replica._cluster_nodes)
         if upstream is None or upstream in chain:
             return
         chain.append(upstream)
@@ -114,12 +114,12 @@ def check_has_no_own_wal(replica: Node, to: Node) -> None:
 
 def warn_if_commits_hang(replica: Node) -> None:
     """Warn if the primary has too few synchronous standbys, now that `replica` streams from another replica."""
-    for node in list_upstream_chain(replica, read_upstreams(replica.cluster_nodes))[-1:]:
-        with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
+    for node in list_upstream_chain(replica, read_upstreams(replica._cluster_nodes))[-1:]:
+        with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2) as connection:
             names, level = sql.read_settings(connection, ["synchronous_standby_names", "synchronous_commit"]).values()
             setting = SyncReplicationSetting.from_standby_names(names, level)
             if sql.read_role(connection) == "primary" and setting.guaranteed_replicas > sum(
-                row["sync_state"] != ASYNC and row["application_name"] != replica.application_name
+                row["sync_state"] != ASYNC and row["application_name"] != replica._application_name
                 for row in sql.read_pg_stat_replication(connection)
             ):
                 message = "commits hang: they wait for %s, and the cascaded replica %s cannot acknowledge them"
@@ -136,7 +136,7 @@ def drop_abandoned_slots(holders: Iterable[Node], replicas: Collection[Node]) ->
         with contextlib.suppress(ClusterError):
             if holder.is_frozen() or not holder.control.running():
                 continue
-            with holder.own_session(connect_timeout=2) as connection:
+            with holder._own_session(connect_timeout=2) as connection:
                 slots = {name for (name,) in connection.execute(_REPLICA_SLOTS_QUERY)}
                 for replica in replicas:
                     if replica.name in slots and _streams_from_another_node(replica, holder):
@@ -147,13 +147,13 @@ def drop_abandoned_slots(holders: Iterable[Node], replicas: Collection[Node]) ->
 def drop_custom_slot_on_exit(replica: Node, connection: sql.Connection) -> Iterator[None]:
     """Wrap the repointing of an added node, and drop its former slot if the user has given that another name."""
     is_added = getattr(getattr(replica.control, "state", None), "added", False)
-    former = read_upstream(replica, replica.cluster_nodes) if is_added else None
+    former = read_upstream(replica, replica._cluster_nodes) if is_added else None
     slot = parse_own_slot(sql.read_settings(connection, ["primary_slot_name"])["primary_slot_name"]) if former else ""
     yield
-    if former is None or slot in ("", *(node.name for node in replica.cluster_nodes)):
+    if former is None or slot in ("", *(node.name for node in replica._cluster_nodes)):
         return
     try:
-        with former.own_session(connect_timeout=2) as source:
+        with former._own_session(connect_timeout=2) as source:
             sql.drop_slot(source, slot)
     except ClusterError as error:
         log_notice("%s: the unused slot %s retains WAL until you drop it: %s", former.name, slot, error.reason)
@@ -161,10 +161,10 @@ def drop_custom_slot_on_exit(replica: Node, connection: sql.Connection) -> Itera
 
 def _streams_from_another_node(replica: Node, holder: Node) -> bool:
     conninfo = read_primary_conninfo(replica) if replica.control.running() else None
-    upstream = find_upstream(conninfo or "", replica.cluster_nodes)
+    upstream = find_upstream(conninfo or "", replica._cluster_nodes)
     # Any other primary_conninfo was written by the user or by an HA manager, who then also manage the slots.
-    if upstream is None or upstream.identity == holder.identity or conninfo != replica.source(upstream):
+    if upstream is None or upstream._identity == holder._identity or conninfo != replica.source(upstream):
         return False
-    with contextlib.suppress(ClusterError), replica.own_session(connect_timeout=2) as connection:
-        return sql.read_upstream_address(connection) in upstream.addresses
+    with contextlib.suppress(ClusterError), replica._own_session(connect_timeout=2) as connection:
+        return sql.read_upstream_address(connection) in upstream._addresses
     return False

@@ -98,7 +98,7 @@ def read_buffer_counts(nodes: Iterable[Node]) -> BufferCounts:
 def find_slowest_replica(run: Run, replicas: Sequence[Node]) -> Node:
     """Return the replica with the highest mean latency in the last blocks, excluding the wait for a connection."""
     names = {node.name for node in replicas}
-    blocks = [block for block in run.blocks_of(LoadBlock) if block.has_results and names & set(block.nodes)]
+    blocks = [block for block in run._blocks_of(LoadBlock) if block.has_results and names & set(block.nodes)]
     elapsed_ns, responses = defaultdict[str, float](float), defaultdict[str, int](int)
     for block in blocks[-_RECENT_BLOCKS:] if len(names) > 1 else ():
         for _, rows in run.tables.iter_batches_with_location("ops", ("node", "latency_ns", "wait_ns"), block.block):
@@ -137,7 +137,7 @@ def _choose_cpu_test_session_count(run: Run, primary: Node, replica: Node) -> in
 
     Return 0 to skip the test, if the two nodes had similar throughput or too few rounds were measured.
     """
-    blocks = [block for block in run.blocks_of(LoadBlock) if block.has_results and block.measured_s > 0]
+    blocks = [block for block in run._blocks_of(LoadBlock) if block.has_results and block.measured_s > 0]
     on_primary = [block for block in blocks if block.nodes == [primary.name]]
     on_replica = [block for block in blocks if replica.name in block.nodes]
     if min(len(on_primary), len(on_replica)) < MIN_ROUNDS:

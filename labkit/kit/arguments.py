@@ -378,7 +378,7 @@ def _find_required_users(
 def _derive_options(cluster: Cluster, targets: Mapping[str, list[Node]], given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that follow from the cluster, the targets, and the options that the caller has omitted."""
     values: dict[str, Any] = {"provider": cluster.provider, "cluster": cluster.name, "on": ", ".join(targets)}
-    values["replicas"] = min(8, len(cluster.member_nodes) - 1)
+    values["replicas"] = min(8, len(cluster._member_nodes) - 1)
     if given.get("rate") and "vus" not in given:
         values["vus"] = 0
     if "seed" not in given:
@@ -421,7 +421,7 @@ def _build_arms(
         arm = Arm(name, primary=replicas < len(nodes), replicas=replicas)
         serving[arm] = ServingNodes(nodes, options.connections, options.policy)
         if follows_failover:
-            standbys = [node for node in cluster.member_nodes if node not in nodes]
+            standbys = [node for node in cluster._member_nodes if node not in nodes]
             serving[arm] = FailoverAwarePrimaryTarget(nodes, options.connections, standbys=standbys)
     return serving
 
@@ -434,7 +434,7 @@ def _convert_to_http_options(values: Mapping[str, Any], arms: Mapping[str, ApiWo
 def _list_nodes_behind_backends(
     cluster: Cluster, roles: Mapping[str, str | None], arms: Collection[str]
 ) -> dict[str, list[Node]]:
-    return {arm: [node for node in cluster.member_nodes if roles[node.name]] for arm in arms}
+    return {arm: [node for node in cluster._member_nodes if roles[node.name]] for arm in arms}
 
 
 def _build_api_targets(
@@ -480,7 +480,7 @@ def _explain_unseeded_replicas(cluster: Cluster, targets: Mapping[str, Sequence[
     nodes = {node.name: node for target_nodes in targets.values() for node in target_nodes}
     return [
         f"on: {name} has not replayed the seeding of the users table. {cause}"
-        for name, cause in cluster.find_paused_or_delayed_replicas(nodes.values()).items()
+        for name, cause in cluster._find_paused_or_delayed_replicas(nodes.values()).items()
         if (on_primary := dataset.find_seeded_users(cluster.primary()))
         and getattr(dataset.find_seeded_users(nodes[name]), "spec", None) != on_primary.spec
     ]

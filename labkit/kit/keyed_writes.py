@@ -67,10 +67,10 @@ def _probe_response_key(workload: ApiWorkload, request: NamedRequest, key: str, 
 def _record_target(run: Run, cluster: Cluster, requests: Sequence[NamedRequest]) -> None:
     primary, started = cluster.primary(), {}
     for replica in cluster.replicas():
-        with contextlib.suppress(ClusterError), replica.own_session() as connection:
+        with contextlib.suppress(ClusterError), replica._own_session() as connection:
             if start_time := reissued_keys.read_start_time(connection):
                 started[replica.name] = start_time
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         if len(sql.read_pg_stat_replication(connection)) < len(started):
             started = {}  # A cascading replica keeps its WAL receiver when the primary crashes.
         started[primary.name] = reissued_keys.read_start_time(connection)

@@ -232,7 +232,7 @@ def _prepare_inserts(request: ValidatedLoadTest, run: Run) -> LoadPlan:
 def _settle_generator_count(request: ValidatedLoadTest, run: Run, plan: LoadPlan) -> int:
     """Return the number of load generators. Record the default of 1 for a script that the server has found to write."""
     if request.has_default_processes and any(workload.writes for workload in plan.workloads.values()):
-        run.record_generator_count(1)
+        run._record_generator_count(1)
         return 1
     return request.options.processes
 
@@ -262,7 +262,7 @@ def _measure_load(load: PreparedLoad, p: LoadTestOptions, cluster: Cluster | Non
 def _save_logs_after_operation_or_error(run: Run, request: ValidatedLoadTest, since: LogPosition) -> None:
     """Save the server logs if the run saw a cluster operation or a failed request."""
     with interrupts.defer_sigterm(), contextlib.suppress(LabkitError):
-        if run.events_of(UserOperation) or any(getattr(block, "sqlstates", None) for block in run.blocks):
+        if run._events_of(UserOperation) or any(getattr(block, "sqlstates", None) for block in run.blocks):
             save_logs(run, request.cluster, lines=_LOG_LINES, mask=request.mask_secrets, since=since)
 
 

@@ -72,7 +72,7 @@ def list_primary_outages(run: Run, first_primary: str) -> list[PrimaryOutage]:
 
     Samples of pg_is_in_recovery() also show those that labkit did not make, such as a promotion by an HA manager.
     """
-    operations, samples = list(run.events_of(UserOperation)), _read_sampled_primaries(run)
+    operations, samples = list(run._events_of(UserOperation)), _read_sampled_primaries(run)
     sightings = [_PrimarySighting(0, first_primary), *samples]
     sightings += [_PrimarySighting(event.t_ns, event.targets[0]) for event in operations if event.verb == "promote"]
     outages = []
@@ -84,7 +84,7 @@ def list_primary_outages(run: Run, first_primary: str) -> list[PrimaryOutage]:
 
 
 def _measure_outage(run: Run, fault: UserOperation, stopped: str, samples: Iterable[_PrimarySighting]) -> PrimaryOutage:
-    repairs = [event for event in run.events_of(UserOperation) if _restores_primary(event, fault, stopped)]
+    repairs = [event for event in run._events_of(UserOperation) if _restores_primary(event, fault, stopped)]
     repair_began_ns = min((event.at_ns for event in repairs), default=math.inf)
     seen_ns = min((seen.t_ns for seen in samples if _shows_return(seen, fault, stopped)), default=math.inf)
     sample_lag_ns = 1e9 * float(run.parameters.get("sample_interval_s") or 1) + _SAMPLE_DELAY_NS

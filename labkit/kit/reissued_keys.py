@@ -111,7 +111,7 @@ def _distrust_rows(cause: str) -> RowCheck:
 def _check_subscriber(target: KeyedWritesTarget, node: Node) -> RowCheck:
     """Trust a subscriber's rows only if its publisher has run throughout. Its own transaction IDs prove nothing."""
     if primary := find_live_primary(node):
-        with primary.own_session() as publisher:
+        with primary._own_session() as publisher:
             if target.started.get(primary.name) == read_start_time(publisher):
                 return RowCheck(may_be_reissued=False, warnings=[])
     return _distrust_rows(f"the publisher of {node.name} has stopped or changed since the load began")
@@ -240,7 +240,7 @@ def _read_primary_changes(run: Run, first_primary: str) -> tuple[set[str], float
     times_ns = [t_ns for t_ns in primaries.loc[~is_first, "t_ns"] if t_ns > last_seen_ns]
     operations = [
         event
-        for event in run.events_of(UserOperation)
+        for event in run._events_of(UserOperation)
         if event.verb in ("kill", "stop", "start") and first_primary in event.targets
     ]
     if times_ns and operations and operations[-1].verb != "start":

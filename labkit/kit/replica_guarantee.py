@@ -31,7 +31,7 @@ def was_synchronous_throughout(run: Run, primary: str) -> bool:
         return False
     if any(change.node == primary and change.name in _SETTINGS for change in run.record.setting_changes):
         return False
-    return not any(map(_changes_synchronous_replication, run.events_of(UserOperation)))
+    return not any(map(_changes_synchronous_replication, run._events_of(UserOperation)))
 
 
 def _changes_synchronous_replication(operation: UserOperation) -> bool:
@@ -42,7 +42,7 @@ def _changes_synchronous_replication(operation: UserOperation) -> bool:
 def is_proven_freshest(run: Run, primary: str, node: Node, connection: sql.Connection) -> bool:
     """Return whether every other replica of the load responds, and none has WAL of `primary` that `node` lacks."""
     names = {each.name for each in run.record.nodes} - {primary, node.name}
-    others = [other for other in node.cluster_nodes if other.name in names]
+    others = [other for other in node._cluster_nodes if other.name in names]
     if len(others) < len(names) or any(other.is_frozen() for other in others):
         return False
     load_age = dt.datetime.now(dt.UTC) - dt.datetime.fromisoformat(run.record.epoch.utc)
@@ -53,7 +53,7 @@ def is_proven_freshest(run: Run, primary: str, node: Node, connection: sql.Conne
 
 
 def _has_no_further_wal(replica: Node, audited: sql.Connection, load_age: dt.timedelta) -> bool:
-    with replica.own_session(connect_timeout=2) as session:
+    with replica._own_session(connect_timeout=2) as session:
         if not sql.fetch_row(session, _SHOWS_ITS_WAL_SQL, [load_age])[0]:
             return False
         if sql.read_role(audited) == "replica":

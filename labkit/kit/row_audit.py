@@ -182,7 +182,9 @@ def _require_write_target(
     run: Run, node: object, table: str | None, column: str | None, request: str | None
 ) -> InsertWorkloadTarget | KeyedWritesTarget:
     """Return the run's record of where it wrote. Raises BadInput with every problem in the arguments of `audit`."""
-    target = next(iter(run.events_of(InsertWorkloadTarget)), None) or next(iter(run.events_of(KeyedWritesTarget)), None)
+    target = next(iter(run._events_of(InsertWorkloadTarget)), None) or next(
+        iter(run._events_of(KeyedWritesTarget)), None
+    )
     problems = []
     if not isinstance(node, Node):
         problems.append(f"on: {node!r:.60} is not a node; use one such as `cluster.node('pg2')`")
@@ -265,9 +267,9 @@ def _list_primaries_before_load(run: Run) -> set[str]:
 
 def _has_fresher_replica(node: Node, connection: sql.Connection, old_primaries: set[str]) -> bool:
     """Return whether another responsive replica of the cluster has more recent WAL than `node`."""
-    for other in node.cluster_nodes:
+    for other in node._cluster_nodes:
         if other.name not in (node.name, *old_primaries) and not other.is_standalone and not other.is_frozen():
-            with contextlib.suppress(ClusterError), other.own_session(connect_timeout=2) as session:
+            with contextlib.suppress(ClusterError), other._own_session(connect_timeout=2) as session:
                 if timeline_history.is_fresher(session, connection):
                     return True
     return False
@@ -297,7 +299,7 @@ def _belongs_to_cluster(node: Node, connection: sql.Connection, system_identifie
         return sql.read_system_identifier(connection) == system_identifier
     if (primary := rows_in_transit.find_live_primary(node)) is None:
         return True  # Only the publisher knows its system identifier.
-    with primary.own_session() as publisher:
+    with primary._own_session() as publisher:
         return sql.read_system_identifier(publisher) == system_identifier
 
 

@@ -20,7 +20,7 @@ WHERE backend_type = 'startup' AND wait_event IN ('RecoveryWalStream', 'Recovery
 
 def find_live_primary(node: Node) -> Node | None:
     """Return another member of the node's cluster that responds as primary, if there is one."""
-    others = (other for other in node.cluster_nodes if other.name != node.name and not other.is_standalone)
+    others = (other for other in node._cluster_nodes if other.name != node.name and not other.is_standalone)
     return next((other for other in others if not other.is_frozen() and query_role_or_none(other) == "primary"), None)
 
 
@@ -39,12 +39,12 @@ def wait_for_arrival(node: Node, connection: sql.Connection) -> str:
     def has_arrived(lsn: int) -> bool:
         if not is_subscriber:
             return (sql.read_wal_position(connection).received or 0) >= lsn
-        slot = subscriptions.read_slowest_slots(primary, node.cluster_nodes).get(node.name)
-        is_copying = node.name in subscriptions.find_unfinished_copies(node.cluster_nodes)
+        slot = subscriptions.read_slowest_slots(primary, node._cluster_nodes).get(node.name)
+        is_copying = node.name in subscriptions.find_unfinished_copies(node._cluster_nodes)
         return slot is None or (slot.lsn >= lsn and not is_copying)  # A failover may have lost the slot.
 
     with contextlib.suppress(ClusterError), connection_reuse.reuse_connections():
-        with primary.own_session() as source:
+        with primary._own_session() as source:
             flushed_lsn = sql.flush_wal(source)
         if becomes_true_within(lambda: has_arrived(flushed_lsn), _ARRIVAL_TIMEOUT_S):
             return ""

@@ -57,7 +57,7 @@ def seed(
     seeded = dataset.seed(cluster, data := DatasetSpec(int(rows), locale, seed), progress)
     start_spare_generators()
     precompute_user_keys(data, "ids", "names")
-    skipped = cluster.find_paused_or_delayed_replicas()
+    skipped = cluster._find_paused_or_delayed_replicas()
     nodes = [cluster.primary(), *(node for node in cluster.replicas() if node.name not in skipped)]
     dataset.warm_caches(nodes, is_own=PROVIDER_DECLARATIONS[cluster.provider].owns_servers)
     return seeded

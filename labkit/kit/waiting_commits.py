@@ -56,7 +56,7 @@ def wait_for_waiting_commit(primary: Node) -> None:
     an unseen wait, and PostgreSQL would acknowledge a commit that no replica has.
     """
     started = none_waited_at = time.monotonic()
-    with contextlib.suppress(ClusterError), primary.own_session() as connection:
+    with contextlib.suppress(ClusterError), primary._own_session() as connection:
         ((start_lsn,),) = connection.execute("SELECT pg_current_wal_lsn()::text")
         # `wait_until` backs off, and would notice a late commit only after more than a second.
         while connection.execute(_SHOULD_KEEP_WAITING, [start_lsn, _MAX_WAL_BYTES]).fetchone() == (True,):

@@ -156,7 +156,7 @@ def explain_unmeasurable_metrics(node: Node) -> dict[str, str]:
     """Return the metrics that cannot be measured on a server that labkit did not start, each with the reason."""
     reason = "labkit did not start this server: labkit can query it, but cannot see its processes and files"
     reasons = dict.fromkeys((*USAGE_METRICS.values(), *DISK_METRICS), reason)
-    if node.application_name is None:
+    if node._application_name is None:
         unnamed = "several replicas have the same application_name, so the primary cannot distinguish them"
         reasons |= dict.fromkeys(LAG_METRICS, unnamed)
     return reasons
@@ -187,14 +187,14 @@ class ServerStatisticsProbe(Probe):
     ) -> None:
         self.node, self._lags, self._on_settings = node.name, lags or LagTracker(), on_settings
         # A replica without an application_name of its own is recognized by its address, if it has one.
-        self._replicas = [other for other in others if other.application_name or other.list_client_addresses()]
+        self._replicas = [other for other in others if other._application_name or other._list_client_addresses()]
         self._replica_by_pid: dict[int, str | None] = {}
         self._server, self._others = node, others
         if node.is_standalone:  # in case it is down from the start
             self._lags.record_subscriber(node.name, subscriptions.StoredSlotNames(node))
         # Set client-side timeouts, because statement_timeout has no effect if the server is frozen.
         self._build_conninfo = functools.partial(
-            node.own_conninfo,
+            node._own_conninfo,
             application_name=APPLICATION_NAME,
             connect_timeout=2,
             tcp_user_timeout=5000,

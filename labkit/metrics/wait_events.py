@@ -134,7 +134,7 @@ class _NodePoller(threading.Thread):
                 duplicate.shutdown(socket.SHUT_RDWR)
 
     def _sample_until_stopped(self) -> None:
-        conninfo = self.node.own_conninfo(
+        conninfo = self.node._own_conninfo(
             application_name=APPLICATION_NAME, connect_timeout=2, tcp_user_timeout=5000, target_session_attrs="any"
         )
         with (

@@ -212,7 +212,7 @@ class _NodePoller:
     def _log_in(self) -> None:
         with contextlib.suppress(ClusterError, psycopg.Error), contextlib.ExitStack() as on_failure:
             connection = on_failure.enter_context(
-                contextlib.closing(self._node.own_connection(connect_timeout=_TIMEOUT_S))
+                contextlib.closing(self._node._own_connection(connect_timeout=_TIMEOUT_S))
             )
             connection.pgconn.send_prepare(_STATEMENT_NAME, _POSITIONS_QUERY)
             prepared = False

@@ -81,7 +81,7 @@ class AnalysisMixin:
 
         Raises RunUnreadable unless it is a run of failover, durability-matrix or managed-failover.
         """
-        return self._run.blocks_of(FailoverBlockBase)
+        return self._run._blocks_of(FailoverBlockBase)
 
     def audits(self) -> pd.DataFrame:
         """Return one row per `labkit.audit` of this run, oldest first. Raises RunUnreadable if a file is damaged.

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Unpack
 import numpy as np
 
 from labkit._internal import files, paths
-from labkit._internal.listed_members import UserFacing
 from labkit._internal.log_values import omit_values_from_error
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
@@ -55,19 +54,13 @@ SAMPLE_PHRASE = "a sample run that comes with labkit"
 _RESERVE_BYTES = 128 * 1024
 
 
-class Run(AnalysisMixin, UserFacing):
+class Run(AnalysisMixin):
     """One run of any experiment. Start with `answer`, `passed`, `table()`, `requests()`, `per_second()`, `report()`.
 
     Attributes:
         path: the run's directory.
         record: the content of its run.json.
     """
-
-    _UNLISTED = (
-        *("blocks_of", "caption", "delete_unfinished_block_files", "derived_folder", "events_of", "hold_lock"),
-        *("get_comparison_paths", "is_last_event_truncated", "now_ns", "save_log", "save_summary"),
-        *("record_generator_count", "warn_if_sample"),
-    )
 
     def __init__(self, path: Path, record: RunRecord[Any]) -> None:
         self.path, self.record, self.tables = path, record, RunTables(path, record)
@@ -89,12 +82,12 @@ class Run(AnalysisMixin, UserFacing):
         return self.path.resolve().is_relative_to(paths.sample_runs_folder().resolve())
 
     @property
-    def caption(self) -> str:
+    def _caption(self) -> str:
         """The line that names the run below its results, such as `run failover/…`. It marks a sample run."""
         label = f" ({self.label})" if self.label else ""
         return f"run {self.id}{label}{f', {SAMPLE_PHRASE}' if self.is_sample else ''}"
 
-    def warn_if_sample(self) -> None:
+    def _warn_if_sample(self) -> None:
         """Log a warning, once, if this is a sample run. By default it goes to stderr."""
         if self.is_sample and not self._is_announced:
             self._is_announced = True
@@ -129,7 +122,7 @@ class Run(AnalysisMixin, UserFacing):
         """The recorded blocks, in order. A block is one period of load or one trial."""
         return tuple(self.record.blocks)
 
-    def blocks_of[B: Block](self, kind: type[B]) -> list[B]:
+    def _blocks_of[B: Block](self, kind: type[B]) -> list[B]:
         """Return the blocks, typed as `kind`. Raises RunUnreadable if this experiment's blocks have another type."""
         block_type = BLOCK_CLASSES.get(self.experiment, Block)
         if not issubclass(block_type, kind):
@@ -138,7 +131,7 @@ class Run(AnalysisMixin, UserFacing):
         return list(self.record.blocks)
 
     @property
-    def derived_folder(self) -> Path:
+    def _derived_folder(self) -> Path:
         """The folder for files that can be regenerated, such as the report. It is created on first use."""
         sanitize.check_directory_entry(folder := self.path / layout.DERIVED)
         folder.mkdir(exist_ok=True)
@@ -164,7 +157,7 @@ class Run(AnalysisMixin, UserFacing):
         self._write_record()
         _log_setup_progress(self.record, facts)
 
-    def record_generator_count(self, processes: int) -> None:
+    def _record_generator_count(self, processes: int) -> None:
         """Settle the parameter `processes`, whose default depends on the servers. Raises RunError after any load."""
         with self._lock:
             if self.record.blocks or self.status != "started":
@@ -246,7 +239,7 @@ class Run(AnalysisMixin, UserFacing):
 
     # --- events and integrity -------------------------------------------------------------------------------------
 
-    def events_of[E: Event](self, kind: type[E]) -> list[E]:
+    def _events_of[E: Event](self, kind: type[E]) -> list[E]:
         """Return the events of one type, in order. Raises RunUnreadable."""
         return [event for event in self._log.read() if isinstance(event, kind)]
 
@@ -255,7 +248,7 @@ class Run(AnalysisMixin, UserFacing):
         return self._log.to_dataframe()
 
     @property
-    def is_last_event_truncated(self) -> bool:
+    def _is_last_event_truncated(self) -> bool:
         """Whether the last event was only partly written. Readers skip such an event."""
         return json_files.has_truncated_last_line(self.path / layout.EVENTS)
 
@@ -301,7 +294,7 @@ class Run(AnalysisMixin, UserFacing):
         """Read a raw table, or one block of it, one row group at a time, to limit memory use."""
         return self.tables.iter_batches(table, columns, block)
 
-    def delete_unfinished_block_files(self, block: int | None = None) -> None:
+    def _delete_unfinished_block_files(self, block: int | None = None) -> None:
         """Delete the files of unfinished blocks, so that they can be rerun. `block` limits this to one block.
 
         A block is unfinished if run.json does not list it.
@@ -327,15 +320,15 @@ class Run(AnalysisMixin, UserFacing):
 
     # --- logs and derived files -----------------------------------------------------------------------------------
 
-    def save_log(self, server: str, text: str) -> None:
+    def _save_log(self, server: str, text: str) -> None:
         """Save a server's log in the run directory."""
         (file := layout.log_path(self.path, server)).parent.mkdir(exist_ok=True)
         file.write_text(text, encoding="utf-8")
 
-    def save_summary(self, summary: Summary) -> None:
+    def _save_summary(self, summary: Summary) -> None:
         """Save the machine-readable summary as summary.json, next to the report."""
         text = json.dumps(summary.as_json(), indent=1, ensure_ascii=False)
-        files.write_atomically(self.derived_folder / layout.SUMMARY, text, durable=False)
+        files.write_atomically(self._derived_folder / layout.SUMMARY, text, durable=False)
 
     def summary(self) -> Summary | None:
         """Return the saved summary; None if no report has been made yet. Raises RunUnreadable."""
@@ -344,16 +337,16 @@ class Run(AnalysisMixin, UserFacing):
     @property
     def notebook_path(self) -> Path:
         """The path of the executed notebook, which may not exist yet."""
-        return self.derived_folder / layout.NOTEBOOK
+        return self._derived_folder / layout.NOTEBOOK
 
     @property
     def report_path(self) -> Path:
         """The path of the HTML report, which may not exist yet."""
-        return self.derived_folder / layout.PAGE
+        return self._derived_folder / layout.PAGE
 
-    def get_comparison_paths(self, others: Sequence[Run]) -> tuple[Path, Path]:
+    def _get_comparison_paths(self, others: Sequence[Run]) -> tuple[Path, Path]:
         """Return the paths of the notebook and HTML page that compare this run with others. They may not exist yet."""
-        path = layout.comparison_path(self.derived_folder, [other.path.name for other in others])
+        path = layout.comparison_path(self._derived_folder, [other.path.name for other in others])
         return path.with_suffix(layout.NOTEBOOK_SUFFIX), path.with_suffix(layout.PAGE_SUFFIX)
 
 
@@ -442,7 +435,7 @@ def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
     """
     run = open_run_quietly(name, experiment)
     if Path(name).name == layout.LATEST:
-        run.warn_if_sample()
+        run._warn_if_sample()
     return run
 
 
@@ -467,7 +460,7 @@ def save_script(run: Run, name: str, text: str) -> None:
     Raises RunError if the run already has a different script of that name.
     """
     run.update(scripts={**run.record.scripts, name: digests.hash_text(text)})
-    run.save_log(name, text)
+    run._save_log(name, text)
 
 
 def read_script(run: Run, name: str) -> str:

@@ -107,7 +107,7 @@ def test_table_of_lesson_06_counts_the_stale_reads_of_the_recorded_events(jupyte
     IPython.get_ipython().user_ns["run"] = run
     jupyter("\n".join([*imports, f"table = {expression}"]))
     table = IPython.get_ipython().user_ns["table"].set_index(["level", "node"])
-    events = run.events_of(CommitVisibilityDelays)
+    events = run._events_of(CommitVisibilityDelays)
     assert table["stale_reads"].to_dict() == {
         (event.level, event.node): sum(missed > 0 for missed in event.missed_ms) for event in events
     }

@@ -57,7 +57,7 @@ def test_run_command_writes_a_report_and_stops_its_servers(data: Path) -> None:
     ]
     assert {(*block.connections.values(),) for block in run.blocks} == {(4,), (2, 2), (8,)}
     assert Path(summary["report"]).read_text(encoding="utf-8").count("<figure") >= 9
-    assert {path.name for path in run.derived_folder.iterdir()} >= {"notebook.ipynb", "report.html", "summary.json"}
+    assert {path.name for path in run._derived_folder.iterdir()} >= {"notebook.ipynb", "report.html", "summary.json"}
     assert nodes_running() == [False, False, False]
 
 

@@ -31,7 +31,7 @@ def test_failover_notebook_shows_each_step_in_its_own_cell(data: Path) -> None:
     assert done.exit_code == 0, done.stderr
     run = RunStore(data / "runs").latest()
     assert (run.status, run.blocks[0].verdict) == ("complete", "true")
-    executed = nbformat.read(run.derived_folder / "notebook.ipynb", as_version=4)
+    executed = nbformat.read(run._derived_folder / "notebook.ipynb", as_version=4)
     shown = {cell.source: str(cell.outputs) for cell in executed.cells if cell.cell_type == "code"}
     assert "is the primary" in shown["drill.promote()"]
     assert "rows read back" in shown["drill.read_back()"]
@@ -54,7 +54,7 @@ def test_a_refused_promotion_ends_the_drill_and_its_servers(data: Path) -> None:
 
 def in_stop_writing(run: Run) -> bool:
     """Whether the step after repoint has begun: it takes 600 s, and the one before ends soon after its event."""
-    return any(run.now_ns() - event.t_ns > 3e9 for event in run.events_of(WritesResumed))
+    return any(run.now_ns() - event.t_ns > 3e9 for event in run._events_of(WritesResumed))
 
 
 def ctrl_c(pid: int) -> None:

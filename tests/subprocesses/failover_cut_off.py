@@ -32,8 +32,8 @@ PLACES: dict[str, tuple[Any, str, bool]] = {
     "repair": (sql, "reload_configuration", False),
     "route": (FailoverSteps, "run", True),
     "repoint, slot made": (sql, "create_slot", True),
-    "repoint, one configured": (Node, "repoint_without_waiting", True),
-    "repoint, one streams": (Node, "wait_following", True),
+    "repoint, one configured": (Node, "_repoint_without_waiting", True),
+    "repoint, one streams": (Node, "_wait_following", True),
 }
 REJOIN_PLACES: dict[str, tuple[Any, str, bool]] = {
     # the same for a rejoin: each place leaves a different partial state
@@ -41,7 +41,7 @@ REJOIN_PLACES: dict[str, tuple[Any, str, bool]] = {
     "rewound": (rejoining, "_rewind", True),
     "data deleted": (EmbeddedServer, "delete_data_directory", True),
     "copied": (rejoining, "_replace_with_base_backup", True),
-    "streams": (Node, "wait_following", True),
+    "streams": (Node, "_wait_following", True),
     "sync replication set on one node": (Node, "configure", True),
 }
 

@@ -160,5 +160,5 @@ def _happen(surprise: Surprise, cluster: str) -> None:
     assert found is not None
     node = found.node(surprise.node)
     node.control.start()  # also resumes a frozen server
-    node.wait_ready()
+    node._wait_ready()
     time.sleep(0.1)  # long enough for the writers to reconnect to the node

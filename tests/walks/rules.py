@@ -147,8 +147,8 @@ class Judge:
         if primary is None or world.crowded:
             return ""
         cluster = world.cluster
-        for node in filter(world.hangs, world.cluster.member_nodes):  # Each query of such a node would take 2 s.
-            cluster = cluster.without(node.name)
+        for node in filter(world.hangs, world.cluster._member_nodes):  # Each query of such a node would take 2 s.
+            cluster = cluster._without(node.name)
         with contextlib.suppress(ClusterError):  # A node may still be shutting down.
             before = {node.name: _keys(node) for node in world.replicas()}
             committed = _keys(primary)

@@ -303,4 +303,4 @@ def _break_segment_creation(_: World, node: Node) -> None:
 
 def _start(_: World, node: Node) -> None:
     node.control.start()
-    node.wait_ready(20.0)
+    node._wait_ready(20.0)

@@ -18,7 +18,7 @@ def make_whole(world: World, judge: Judge) -> Broken | None:
     """Repair until all other nodes stream from one primary. Return the first broken rule, or a failure to repair."""
     world.disperse()
     world.writers.write()
-    for node in world.cluster.member_nodes:
+    for node in world.cluster._member_nodes:
         if world.hangs(node):
             server(node).resume()
     for _ in range(ROUNDS):
@@ -44,7 +44,7 @@ def _advice(world: World) -> list[tuple[str, ...]]:
         return [("failover",), ("failover", "--accept-data-loss"), ("up",)]
     if world.primary() is None:
         return [("up",), ("failover",), ("failover", "--accept-data-loss", "--old", world.leader.name)]
-    if detached := _unfinished_rejoins(world) or world.cluster.find_non_replicating_nodes():
+    if detached := _unfinished_rejoins(world) or world.cluster._find_non_replicating_nodes():
         return [("rejoin", name) for name in detached]
     return [("up",), *(("replicas", "rebuild", name) for name in world.left_behind(_others(world), PATIENCE_S))]
 
@@ -71,4 +71,4 @@ def _unfinished_rejoins(world: World) -> list[str]:
 
 
 def _others(world: World) -> list[str]:
-    return [node.name for node in world.cluster.member_nodes if node is not world.leader]
+    return [node.name for node in world.cluster._member_nodes if node is not world.leader]

@@ -73,7 +73,7 @@ class World:
 
     def look(self) -> None:
         """Query the role of every server, without waiting for suspended ones."""
-        self.roles = {node.name: self._role(node) for node in self.cluster.member_nodes}
+        self.roles = {node.name: self._role(node) for node in self.cluster._member_nodes}
         if len(primaries := self.primaries()) == 1:
             self.leader = primaries[0]
         self.following = self.streaming() if primaries else set()
@@ -86,10 +86,10 @@ class World:
         return None
 
     def primaries(self) -> list[Node]:
-        return [node for node in self.cluster.member_nodes if self.roles[node.name] == "primary"]
+        return [node for node in self.cluster._member_nodes if self.roles[node.name] == "primary"]
 
     def replicas(self) -> list[Node]:
-        return [node for node in self.cluster.member_nodes if self.roles[node.name] == "replica"]
+        return [node for node in self.cluster._member_nodes if self.roles[node.name] == "replica"]
 
     def primary(self) -> Node | None:
         """Return the primary if there is exactly one."""
@@ -141,8 +141,8 @@ class World:
 
     def will_come_back(self) -> bool:
         """Return whether a node that cannot acknowledge commits now would stream again without a rejoin."""
-        others = {node.name for node in self.cluster.member_nodes} - {self.leader.name}
-        return bool(others - self._counted() - self.cluster.find_non_replicating_nodes().keys())
+        others = {node.name for node in self.cluster._member_nodes} - {self.leader.name}
+        return bool(others - self._counted() - self.cluster._find_non_replicating_nodes().keys())
 
     def _counted(self) -> set[str]:
         """Return the streaming replicas whose replay is neither delayed nor paused."""
@@ -243,7 +243,7 @@ class World:
     def hear(self, node: Node) -> None:
         """Make the replica stream again, from the current primary."""
         with self.leader.session() as source, node.session() as connection:
-            node.repoint_without_waiting(self.leader, connection, source)
+            node._repoint_without_waiting(self.leader, connection, source)
 
     def switch_over_by_hand(self, new: Node) -> None:
         """Stop the primary, promote a replica and repoint the others, and use labkit's command only for the rejoin."""
@@ -308,7 +308,7 @@ class World:
         """Raise max_connections on every node to the primary's value, so that replay can continue."""
         if self._enlarged:
             self._enlarged = False
-            for node in self.cluster.member_nodes:
+            for node in self.cluster._member_nodes:
                 lines = [f"{name} = '{value}'\n" for name, value in MORE.items()]
                 server(node).write_file("postgresql.auto.conf", "".join(lines), append=True)
                 if self.roles[node.name] == "replica":

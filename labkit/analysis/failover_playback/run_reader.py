@@ -78,7 +78,7 @@ def _read_audited_trial(
     confirmed = _estimate_evenly_spaced_rows(spans) if writes is None else _group_acknowledged_rows(writes)
     # The WAL samples can bound the lost rows only together with exact commit times, which are in the `writes` table.
     samples = {} if writes is None else _read_samples(run, block.block)
-    faults = [event for event in run.events_of(happened.FaultInjected) if event.block == block.block]
+    faults = [event for event in run._events_of(happened.FaultInjected) if event.block == block.block]
     node_names = [*(node.name for node in run.record.nodes), block.old, *confirmed, *samples, block.new]
     record = FailoverRecord(
         block=block.block,
@@ -139,7 +139,7 @@ def _read_builtin_failover(run: Run, block: BuiltinFailoverBlock) -> FailoverRec
     ]
     record = _read_audited_trial(run, block, spans)
     step_end_ns = {step: block.times.get(f"{step}_ns", block.promoted_ns) for step in failover_steps.FAILOVER}
-    events = [event for event in run.events_of(happened.StepEvent) if event.block == block.block]
+    events = [event for event in run._events_of(happened.StepEvent) if event.block == block.block]
     held_back_ns = {
         node: event.t_ns for event in events if isinstance(event, happened.ReplicasHeldBack) for node in event.nodes
     }
@@ -223,7 +223,7 @@ def _read_consistency_failover(run: Run, block: ConsistencyBlock) -> FailoverRec
 
 def _read_routing_failover(run: Run, first: RouteBlock) -> FailoverRecord | None:
     """Read the failover of a routing trial, combining the writes of all routing methods that the trial compared."""
-    trial = [block for block in run.blocks_of(RouteBlock) if block.trouble_ns == first.trouble_ns]
+    trial = [block for block in run._blocks_of(RouteBlock) if block.trouble_ns == first.trouble_ns]
     write_blocks = [
         block for block in trial if block.workload == names.APPEND_ROWS and run.has_table("ops", block.block)
     ]

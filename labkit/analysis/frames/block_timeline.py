@@ -78,9 +78,9 @@ def tabulate_operations(run: Run) -> pd.DataFrame:
     # An operation that began before the first measurement, such as during the warm-up, is shown at second 0.
     operations = [
         (max(event.at_ns, blocks["from_ns"].min()), event.what, event.verb, None)
-        for event in run.events_of(UserOperation)
+        for event in run._events_of(UserOperation)
     ]
-    operations += [(event.from_ns, f"freeze {event.node}", "freeze", None) for event in run.events_of(ServerStalled)]
+    operations += [(event.from_ns, f"freeze {event.node}", "freeze", None) for event in run._events_of(ServerStalled)]
     # Trials may run concurrently, so match each trial's fault by block number, not only by time.
     trials = [block for block in run.blocks if isinstance(block, BuiltinFailoverBlock | ManagedFailoverBlock)]
     trial_faults = [(trial.fault_ns, f"{trial.fault} {trial.old}", trial.fault, trial.block) for trial in trials]

@@ -40,12 +40,12 @@ def list_idle_containers(runs: Sequence[Run]) -> list[str]:
         cpu = cpu.drop(backends)  # It is always shown, and displaces none of the project's containers.
         busy.update(cpu[cpu >= _MIN_BUSY_CPU_PERCENT].nlargest(_MAX_BUSY_CONTAINERS).index)
         busy.update(_list_subjects_of_missed_readings(run).intersection(cpu.index[cpu.isna()]))
-        busy.update(name for operation in run.events_of(UserOperation) for name in operation.targets)
+        busy.update(name for operation in run._events_of(UserOperation) for name in operation.targets)
     return sorted(names - busy)
 
 
 def _list_subjects_of_missed_readings(run: Run) -> set[str]:
-    return {event.node for event in run.events_of(ReadingFailed)} | {event.node for event in run.events_of(ProbeLate)}
+    return {event.node for event in run._events_of(ReadingFailed)} | {event.node for event in run._events_of(ProbeLate)}
 
 
 def number_lines_of_runs(runs: Sequence[Run], colours: int) -> dict[str, int]:

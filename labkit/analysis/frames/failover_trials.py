@@ -46,7 +46,7 @@ def tabulate_durability_trials(run: Run) -> pd.DataFrame:
         | {"other_lost": trial.other_lost, "wrong": trial.counts.invalid_rows}
         | {name: getattr(trial, name) for name in ("rto_ms", "rate_per_s", "commit_p50_ms", "commit_p99_ms")}
         | {"took_s": np.nan if trial.took_s is None else trial.took_s}
-        for trial in run.blocks_of(BuiltinFailoverBlock)
+        for trial in run._blocks_of(BuiltinFailoverBlock)
     ]
     return pd.DataFrame(rows)
 

@@ -66,7 +66,7 @@ def build_unread_cpu_usage(run: Run) -> dict[str, float]:
     """Return the keys of `split_cpu_usage_by_consumer` with NaN if a reading of CPU time failed; otherwise empty."""
     if run.record.host is None or not has_failed_cpu_reading(run):
         return {}
-    names = [failure.node for failure in run.events_of(ReadingFailed) if PROCESS_CPU_SECONDS in failure.metrics]
+    names = [failure.node for failure in run._events_of(ReadingFailed) if PROCESS_CPU_SECONDS in failure.metrics]
     for batch in run.iter_table_batches("samples", ["node", "metric"]) if run.has_table("samples") else ():
         names += list(batch.loc[batch["metric"] == PROCESS_CPU_SECONDS, "node"].unique())
     servers = sorted(set(names).difference(_CPU_FIELDS))
@@ -100,7 +100,7 @@ def _compute_cpu_usage_of_blocks(run: Run, blocks: Sequence[Block]) -> dict[int,
 
 def has_failed_cpu_reading(run: Run) -> bool:
     """Return whether a reading of the machine's or a process's CPU time failed during the run."""
-    return any(metric in checker.COUNTERS for failure in run.events_of(ReadingFailed) for metric in failure.metrics)
+    return any(metric in checker.COUNTERS for failure in run._events_of(ReadingFailed) for metric in failure.metrics)
 
 
 def pooled_cpu_usage(run: Run, blocks: Iterable[LoadBlock]) -> HostCpu | None:

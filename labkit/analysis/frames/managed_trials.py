@@ -83,7 +83,7 @@ def tabulate_managed_trials(run: Run) -> pd.DataFrame:
             | _assess_failover_necessity(block, fatal=block.fault not in non_fatal_faults)
             | _summarize_new_primary(block, fatal=block.fault not in non_fatal_faults)
             | {"timeout_s": run.parameters.get("timeout_s", np.nan), "through": bool(run.parameters.get("through"))}
-            for block in run.blocks_of(ManagedFailoverBlock)
+            for block in run._blocks_of(ManagedFailoverBlock)
         ]
     )
 
@@ -112,7 +112,7 @@ def _build_arm_display_names(run: Run) -> dict[tuple[str, str], str]:
     """Map (manager, preset) to a display name. The preset is omitted if the run tried only the default."""
     titles = {name: declared.title for (name, _), declared in get_manager_presets(run).items()}
     presets: dict[str, dict[str, None]] = {}
-    for block in run.blocks_of(ManagedFailoverBlock):
+    for block in run._blocks_of(ManagedFailoverBlock):
         presets.setdefault(block.manager, {})[block.preset] = None
     return {
         (name, preset): titles.get(name, name) + (f" {preset}" if list(tried) != ["default"] else "")

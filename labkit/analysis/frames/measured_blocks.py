@@ -396,7 +396,7 @@ def read_measured_blocks(run: Run) -> list[MeasuredBlock]:
 
 def has_only_samples(run: Run) -> bool:
     """Return whether the run is a recording without a request log."""
-    return run.experiment == RECORDING and not any(block.requests for block in run.blocks_of(LoadBlock))
+    return run.experiment == RECORDING and not any(block.requests for block in run._blocks_of(LoadBlock))
 
 
 def list_result_blocks(run: Run) -> list[LoadBlock]:
@@ -405,7 +405,7 @@ def list_result_blocks(run: Run) -> list[LoadBlock]:
     This excludes the short extra rounds that look for the bottleneck, blocks that were replaced by a repetition, and
     blocks that were interrupted during their warm-up.
     """
-    return [block for block in run.blocks_of(LoadBlock) if block.has_results]
+    return [block for block in run._blocks_of(LoadBlock) if block.has_results]
 
 
 def list_bottleneck_test_blocks(run: Run) -> list[LoadBlock]:
@@ -413,7 +413,7 @@ def list_bottleneck_test_blocks(run: Run) -> list[LoadBlock]:
 
     Each block changes one setting, or is a control that changes none.
     """
-    return [block for block in run.blocks_of(LoadBlock) if block.intervention and block.measured_s > 0]
+    return [block for block in run._blocks_of(LoadBlock) if block.intervention and block.measured_s > 0]
 
 
 def read_bottleneck_test_blocks(run: Run) -> list[MeasuredBlock]:

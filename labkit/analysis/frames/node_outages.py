@@ -91,7 +91,7 @@ def find_outages(run: Run) -> list[NodeOutage]:
     loads = [block for block in run.blocks if isinstance(block, LoadBlock)]
     blocks = [block for block in loads if not (isinstance(block, RouteBlock) and block.trouble)]
     spans = [span for span in find_unreachable_spans(run) if not span.is_excused] if blocks else []
-    if not spans and not run.events_of(UserOperation):
+    if not spans and not run._events_of(UserOperation):
         return []
     outages: list[NodeOutage] = []
     downtimes: list[_Downtime] = []
@@ -132,7 +132,7 @@ def describe_down_nodes(run: Run, nodes: Sequence[str] | None = None) -> str:
 def find_unreachable_spans(run: Run) -> Iterator[_UnreachableSpan]:
     """Yield the spans in which the sampler could not query a node, except while the node was only slow."""
     interval_ns = int(1e9 * float(run.parameters.get("sample_interval_s") or 1))
-    events = [e for e in run.events_of(Event) if isinstance(e, ProbeFailed | ProbeRecovered) and e.probe == "server"]
+    events = [e for e in run._events_of(Event) if isinstance(e, ProbeFailed | ProbeRecovered) and e.probe == "server"]
     for number, event in enumerate(events):
         if not isinstance(event, ProbeFailed):
             continue
@@ -140,7 +140,7 @@ def find_unreachable_spans(run: Run) -> Iterator[_UnreachableSpan]:
         earliest_ns = event.t_ns - interval_ns - (interval_ns + _PROBE_TIMEOUT_NS) * timed_out
         to_ns = next((later.t_ns for later in events[number + 1 :] if later.node == event.node), sys.maxsize)
         is_alive = bool(_ERRORS_OF_LIVE_SERVER.search(event.reason))
-        stalls = (stall for stall in run.events_of(ServerStalled) if stall.node == event.node)
+        stalls = (stall for stall in run._events_of(ServerStalled) if stall.node == event.node)
         is_stalled = any(stall.from_ns < to_ns and earliest_ns < stall.to_ns for stall in stalls)
         span = _UnreachableSpan(event.node, earliest_ns, event.t_ns, to_ns, timed_out, is_alive or is_stalled)
         if (timed_out or is_alive) and not _is_injected(run, event.node, earliest_ns, event.t_ns):
@@ -168,7 +168,7 @@ def _list_times_under_load(run: Run, block: LoadBlock) -> list[Tenure]:
     if not tenures:
         return [Tenure(node, block.from_ns, block.to_ns, block.to_ns) for node in block.nodes]
     last = tenures[-1]
-    for operation in run.events_of(UserOperation):
+    for operation in run._events_of(UserOperation):
         if operation.verb in ("failover", "switchover") and last.last_response_ns < operation.t_ns < block.to_ns:
             # The new primary never responded, so the requests do not show which node it is.
             others = (node.name for node in run.record.nodes if node.name != last.node and not node.is_standalone)

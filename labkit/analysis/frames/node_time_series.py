@@ -185,7 +185,7 @@ def _is_down(run: Run, node: str, times_ns: Float64Array, probe: str = "server")
         return np.array([any(span.noticed_ns < t_ns <= span.to_ns for span in spans) for t_ns in times_ns], bool)
     changes = [
         event
-        for event in run.events_of(Event)
+        for event in run._events_of(Event)
         if isinstance(event, ProbeFailed | ProbeRecovered) and (event.node, event.probe) == (node, probe)
     ]
     states = np.array([False, *(isinstance(event, ProbeFailed) for event in changes)])

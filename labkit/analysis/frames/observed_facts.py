@@ -184,7 +184,7 @@ def _is_planned(run: Run, exited: ContainerExit) -> bool:
     nodes = [node.name for node in run.record.nodes]
     return any(
         operation.at_ns <= exited.at_ns <= operation.t_ns + RECONNECT_NS
-        for operation in run.events_of(UserOperation)
+        for operation in run._events_of(UserOperation)
         if exited.name in (operation.targets or nodes)
     )
 

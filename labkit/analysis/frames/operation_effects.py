@@ -82,7 +82,7 @@ class OperationEffect:
 @cache_per_run
 def list_operation_effects(run: Run) -> list[OperationEffect]:
     """List the possible effects of all operations that were recorded during a run."""
-    operations = run.events_of(UserOperation)
+    operations = run._events_of(UserOperation)
     return [
         effect
         for number, operation in enumerate(operations)
@@ -187,7 +187,7 @@ def _find_end_of_effect(run: Run, operation: UserOperation, later: Sequence[User
 
 def _find_recovery(run: Run, nodes: Collection[str], after_ns: int) -> int:
     """Return when the sampler next reached one of `nodes` again."""
-    recoveries = (event for event in run.events_of(ProbeRecovered) if event.probe == "server" and event.node in nodes)
+    recoveries = (event for event in run._events_of(ProbeRecovered) if event.probe == "server" and event.node in nodes)
     return next((event.t_ns for event in recoveries if event.t_ns > after_ns), _NEVER)
 
 

@@ -36,7 +36,7 @@ def has_failed_backend(run: Run, arm: str) -> bool:
     """Return whether an arm is one of several backends, and over 1 % of its requests failed."""
     if arm not in run.record.arm_backends:
         return False
-    return has_too_many_errors([block for block in run.blocks_of(LoadBlock) if block.arm == arm and block.has_results])
+    return has_too_many_errors([block for block in run._blocks_of(LoadBlock) if block.arm == arm and block.has_results])
 
 
 def describe_unmeasured_backend(run: Run, arm: str) -> str:

@@ -91,7 +91,7 @@ def explain_missing_requests(run: Run) -> str:
     if block_timeline.tabulate_block_times(run).empty:
         return f"{run.experiment} generates no load"
     if has_only_samples(run):
-        return run.blocks_of(ImportedBlock)[0].log_problem or "`labkit.record` was called without `log`"
+        return run._blocks_of(ImportedBlock)[0].log_problem or "`labkit.record` was called without `log`"
     if any(isinstance(block, LoadBlock) and block.reported is not None for block in run.blocks):
         return "its load generator reports only a summary"
     return "individual requests were not stored"
@@ -143,10 +143,10 @@ def _read_session_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
 
 def _read_commit_requests(run: Run) -> pd.DataFrame | None:
     """Return the commits of a streaming-replication run. start_ns is NaN, as only their order is recorded."""
-    latencies_by_level = {commits.level: commits.latency_ms for commits in run.events_of(CommitLatencies)}
+    latencies_by_level = {commits.level: commits.latency_ms for commits in run._events_of(CommitLatencies)}
     rows = [
         {"block": block.block, "node": block.nodes[0], "start_ns": np.nan, "latency_ns": ms * 1e6, "outcome": "ok"}
-        for block in run.blocks_of(StreamingReplicationBlock)
+        for block in run._blocks_of(StreamingReplicationBlock)
         for ms in latencies_by_level.get(block.arm, ())
     ]
     return pd.DataFrame(rows) if rows else None

@@ -201,7 +201,7 @@ def not_measured(run: Run) -> pd.DataFrame:
     ]
     rows += [
         {"node": failure.node, "metric": COUNTER_RATES.get(metric, (metric, 1.0))[0], "reason": failure.reason}
-        for failure in run.events_of(ReadingFailed)
+        for failure in run._events_of(ReadingFailed)
         for metric in failure.metrics
     ]
     rows += [
@@ -232,7 +232,7 @@ def find_usage_gaps(run: Run) -> list[UsageGap]:
     samples = resources(run)
     cpu = samples.loc[samples["metric"] == "cpu_percent", ["workload", "arm", "node"]]
     available, gaps = set(cpu.itertuples(index=False)), []
-    unreadable = {failure.node for failure in run.events_of(ReadingFailed) if PROCESS_CPU_SECONDS in failure.metrics}
+    unreadable = {failure.node for failure in run._events_of(ReadingFailed) if PROCESS_CPU_SECONDS in failure.metrics}
     for node in (*(node.name for node in run.record.nodes), *run.record.containers):
         lacking = [block for block in blocks if (block.workload, block.arm, node) not in available]
         is_measurable = node not in unreadable and PROCESS_CPU_SECONDS not in run.record.not_measured.get(node, {})
@@ -250,7 +250,7 @@ def _find_down_nodes(run: Run) -> set[str]:
     """Return the nodes and containers that were down or unresponsive at some time of the run."""
     down = {node.name for node in run.record.nodes if not node.role and not node.is_standalone}
     down |= {span.node for span in find_unreachable_spans(run) if not span.is_excused}
-    return down | {event.node for event in run.events_of(ProbeFailed) if event.probe == "container"}
+    return down | {event.node for event in run._events_of(ProbeFailed) if event.probe == "container"}
 
 
 def _explain_usage_gap(run: Run, node: str, blocks: Sequence[LoadBlock]) -> UsageGap:
@@ -258,7 +258,7 @@ def _explain_usage_gap(run: Run, node: str, blocks: Sequence[LoadBlock]) -> Usag
     assert run.record.sampler is not None
     gap_s = _measure_longest_gap_s(run, node, PROCESS_CPU_SECONDS, blocks)
     if math.isinf(gap_s):
-        errors = (event.reason for event in run.events_of(ProbeFailed) if (event.node, event.probe) == (node, "usage"))
+        errors = (event.reason for event in run._events_of(ProbeFailed) if (event.node, event.probe) == (node, "usage"))
         error = next(errors, "")
         reason = f"reading the resource usage failed ({error})" if error else "the resource usage was not sampled"
         return UsageGap(node, blocks, gap_s, reason, is_unexpected=bool(error))

@@ -29,7 +29,7 @@ def tabulate_routing_trials(run: Run) -> pd.DataFrame:
       no node was back for long enough to judge.
     """
     rows = []
-    for block in run.blocks_of(RouteBlock):
+    for block in run._blocks_of(RouteBlock):
         if block.trouble is None or block.through is None:
             continue
         impact = block.through.model_dump()

@@ -132,7 +132,7 @@ def find_inactive_periods(run: Run, node: str) -> Periods:
             periods = _merge_periods(np.column_stack([times[:-1], times[1:]])[is_active])
             periods += [_SAMPLE_MARGIN_NS, -_SAMPLE_MARGIN_NS]
             active.append(periods[periods[:, 0] <= periods[:, 1]])
-    if any(target.primary == node for target in run.events_of(KeyedWritesTarget)):
+    if any(target.primary == node for target in run._events_of(KeyedWritesTarget)):
         times = np.fromiter(key_log.read_acknowledgement_times(run.path), np.int64)
         active.append(np.column_stack([times, times])[times < replaced_ns])
     return _find_gaps(active)

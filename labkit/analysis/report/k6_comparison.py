@@ -82,7 +82,7 @@ def find_newest_comparable_run(workload: str) -> Run | None:
             if path.parent.name in _COMPARABLE_EXPERIMENTS:
                 with contextlib.suppress(RunUnreadable):  # skip a damaged run; `labkit runs` reports it
                     run = read_run(path)
-                    workloads = {block.workload for block in run.blocks_of(LoadBlock) if block.requests}
+                    workloads = {block.workload for block in run._blocks_of(LoadBlock) if block.requests}
                     if run.status == "complete" and workloads:
                         if workload in workloads or "url" in run.parameters:
                             return run

@@ -16,7 +16,7 @@ from labkit.results.store import Run
 
 def render_limits(run: Run) -> Markup:
     """Render the limits of a run that measures steady loads; empty for any other run, or without CPU figures."""
-    if run.experiment not in ("read-scaling", "cpu-budget", LOAD_TEST) or run.events_of(UserOperation):
+    if run.experiment not in ("read-scaling", "cpu-budget", LOAD_TEST) or run._events_of(UserOperation):
         return Markup()
     loads = list_load_usages(run)
     if not any(load.cpu for load in loads):

@@ -48,7 +48,7 @@ def save_summary_and_report(
     judged: ThresholdReport | None = None,
 ) -> Path:
     """Store a run's summary and write its report. Return the report's path. `command` reproduces the run."""
-    run.save_summary(summary)
+    run._save_summary(summary)
     return write_run_report(executed.path, run.report_path, run, summary, picture, command, judged=judged)
 
 
@@ -99,7 +99,7 @@ def write_comparison_report(
     a: Sequence[Run], b: Sequence[Run], answer: Answer, judged: ThresholdReport | None = None
 ) -> Path:
     """Write a report that compares the runs `b` with the runs `a`. Store it with `b`'s last run and return its path."""
-    notebook, html = b[-1].get_comparison_paths(a)
+    notebook, html = b[-1]._get_comparison_paths(a)
     ids = [",".join(run.id for run in runs) for runs in (a, b)]
     executed = execute_notebook(build_comparison_notebook(), {"runs_a": [*a], "runs_b": [*b]}, notebook)
     front = ReportFrontMatter(

@@ -65,7 +65,7 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
             for problem in problems:
                 if problem != error.reason:
                     error.add_note(f"Not valid: {problem}.")
-            run.save_summary(run_summary.build_damaged_run_summary(run, error.reason))
+            run._save_summary(run_summary.build_damaged_run_summary(run, error.reason))
             run.report_path.unlink(missing_ok=True)  # it would show results that are no longer valid
         raise
 

@@ -33,7 +33,7 @@ def warn_about_missing_metrics(run: Run) -> list[Caveat]:
 
 def _warn_about_failed_readings(run: Run) -> list[Caveat]:
     # A run with several samplers may have recorded a figure more than once.
-    by_figure = group_by(run.events_of(ReadingFailed), lambda failure: (failure.figure, failure.node))
+    by_figure = group_by(run._events_of(ReadingFailed), lambda failure: (failure.figure, failure.node))
     first_failures = [by_figure[key][0] for key in sorted(by_figure)]
     return [
         Caveat(phrase=f"Readings are missing for {_name_figures(failures)} ({reason})", tag=_TAG)

@@ -96,7 +96,7 @@ def build_margin_of_error_question(rows: Sequence[KeyFigure], section: str) -> F
 def explain_early_stopping(run: Run) -> list[str]:
     """Explain why a run with early stopping ended, and how much its intervals were widened; empty for other runs."""
     notes = []
-    for event in run.events_of(StoppingRuleReached):
+    for event in run._events_of(StoppingRuleReached):
         within = run.parameter("within_percent", float)
         reasons = {
             "within_percent": f"the change was known to ± {within:g} %",

@@ -63,7 +63,7 @@ def _is_planned_end_of_writes(run: Run, stall: _Stall) -> bool:
 
     If the writes resumed after the kill, the stall's length is a result, and is reported.
     """
-    operations = run.events_of(UserOperation)
+    operations = run._events_of(UserOperation)
     primaries = {node.name for node in run.record.nodes if node.role == "primary"}
     kill = next((each for each in operations if each.verb == "kill" and primaries.intersection(each.targets)), None)
     if kill is None or not run.record.load_writes:
@@ -99,7 +99,7 @@ def _find_stalls(run: Run) -> list[_Stall]:
 
 def _read_stalls(run: Run) -> list[_Stall]:
     """List the stalls in the measured periods, unless a stall is the subject of the experiment."""
-    if run.events_of(ServerStalled):
+    if run._events_of(ServerStalled):
         return []
     stalls: list[_Stall] = []
     for _, _, of_arm in group_blocks_by_workload_and_arm(run):

@@ -40,7 +40,7 @@ def report_exited_server(cluster: Cluster) -> Iterator[None]:
     """Replace a ClusterError, such as a refused connection, if one of the cluster's started servers has exited."""
 
     def find_exited_node() -> Node | None:
-        return next((node for node in cluster.member_nodes if not node.control.running()), None)
+        return next((node for node in cluster._member_nodes if not node.control.running()), None)
 
     try:
         yield

@@ -79,7 +79,7 @@ def apply_and_start(
 def warn_about_overrides(cluster: Cluster, names: Collection[str]) -> None:
     """Log a warning for each setting in `names` that a node overrides with an ALTER SYSTEM value."""
     for node in cluster.nodes if names else ():
-        with node.own_session() as connection:
+        with node._own_session() as connection:
             overridden = connection.execute(_OVERRIDDEN_SETTINGS_QUERY, ([name.lower() for name in names],)).fetchall()
         for name, value in overridden:
             log.warning(
@@ -93,4 +93,4 @@ def _start_nodes(nodes: Sequence[Node], deadline_s: float) -> None:
     for node in nodes:
         node.control.start()
     for node in nodes:
-        node.wait_ready(deadline_s)
+        node._wait_ready(deadline_s)

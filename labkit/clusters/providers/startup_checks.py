@@ -101,7 +101,7 @@ def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:
     raise ClusterError(
         f"{' and '.join(primaries)} each have a primary's data: one was promoted while the other was down. "
         "Running both would split the cluster",
-        remedy=[cluster.make_remedy("rejoin", effect, node=name) for name in outdated],
+        remedy=[cluster._make_remedy("rejoin", effect, node=name) for name in outdated],
     )
 
 
@@ -115,7 +115,7 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
     problems = {name: ClusterError("its data is gone or damaged", node=name) for name in without_data}
     steps: Sequence[Callable[[Node], None]] = (
         lambda node: node.control.start(),
-        lambda node: node.wait_ready(deadline_s),
+        lambda node: node._wait_ready(deadline_s),
     )
     for step in steps:
         for node in cluster.nodes:
@@ -131,8 +131,8 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
     if not problems:
         with server_exits.report_exited_server(cluster):
             _upgrade_primary_conninfo(cluster)
-            topology.drop_abandoned_slots(cluster.member_nodes, cluster.member_nodes)
-            disconnection.release_held_slots(cluster.member_nodes, cluster.member_nodes)
+            topology.drop_abandoned_slots(cluster._member_nodes, cluster._member_nodes)
+            disconnection.release_held_slots(cluster._member_nodes, cluster._member_nodes)
         return
     name, problem = next(iter(problems.items()))
     _explain_failed_start(cluster, name, problem)
@@ -144,27 +144,27 @@ def _explain_failed_start(cluster: Cluster, name: str, problem: ClusterError) ->
     if not config_files.explain_startup_error(problem) and not problem.remedies:
         server_exits.explain_exit(problem, cluster.node(name))
     if not problem.remedies:
-        other_roles = cluster.without(name).roles().values()
+        other_roles = cluster._without(name).roles().values()
         if "primary" in other_roles:
-            problem.remedies = (cluster.make_remedy("rejoin", "copies the primary's data to it", node=name),)
+            problem.remedies = (cluster._make_remedy("rejoin", "copies the primary's data to it", node=name),)
         elif "replica" in other_roles:
-            problem.remedies = (cluster.make_remedy("failover", "promotes a replica", old=name),)
+            problem.remedies = (cluster._make_remedy("failover", "promotes a replica", old=name),)
 
 
 def _upgrade_primary_conninfo(cluster: Cluster) -> None:
     """Rewrite a primary_conninfo that an older labkit release wrote.
 
-    It may use TCP where `Node.replication_address` names a Unix socket. It may also lack the dbname that slot
+    It may use TCP where `Node._replication_address` names a Unix socket. It may also lack the dbname that slot
     synchronization needs, which exists since PostgreSQL 17.
     """
     for node in cluster.nodes:
-        with node.own_session() as connection:
+        with node._own_session() as connection:
             conninfo = sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]
             source = topology.find_upstream(conninfo, cluster.nodes)
             # Change only a primary_conninfo that names labkit's passfile: any other was set by an HA manager.
-            if source is None or str(node.passfile) not in conninfo:
+            if source is None or str(node._passfile) not in conninfo:
                 continue
-            avoids_socket = node.replication_address != node.peer and source.replication_address[0] not in conninfo
+            avoids_socket = node._replication_address != node._peer and source._replication_address[0] not in conninfo
             if avoids_socket or (connection.info.server_version >= 170000 and "dbname=" not in conninfo):
                 sql.alter_system_and_reload(connection, {"primary_conninfo": node.source(source)})
 
@@ -174,7 +174,7 @@ def check_settings_can_be_changed(cluster: Cluster, differing: Collection[str]) 
     if fixed := sorted(set(differing) & set(SETTINGS_FIXED_AT_CREATION)):
         raise ClusterError(
             f"{', '.join(fixed)} cannot change in cluster {cluster.name}, because its replicas depend on the value",
-            remedy=cluster.make_remedy("recreate", "with the new value"),
+            remedy=cluster._make_remedy("recreate", "with the new value"),
         )
 
 
@@ -185,7 +185,7 @@ def reload_and_find_pending_restart(nodes: Sequence[Node], differing: Collection
     """
     pending = []
     for node in nodes:
-        with node.own_session() as connection:
+        with node._own_session() as connection:
             sql.reload_configuration(connection)
             pending += [node] if sql.needs_restart(connection, differing) else []
     return pending

@@ -16,7 +16,7 @@ def tabulate_successes(run: Run) -> pd.DataFrame:
 
     In a load that logs keys, a response acknowledges nothing if it lacks the key, or if no primary was up.
     """
-    if (target := next(iter(run.events_of(KeyedWritesTarget)), None)) is None:
+    if (target := next(iter(run._events_of(KeyedWritesTarget)), None)) is None:
         return run.requests().query("outcome == 'ok'")[["second", "latency_ms"]].assign(is_acknowledged=True)
     from_ns = tabulate_block_times(run)["from_ns"].min()
     successes = [write for write in key_log.read_logged_writes(run.path) if write.outcome == "ok"]

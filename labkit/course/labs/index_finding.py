@@ -53,7 +53,7 @@ class _Pair(NamedTuple):
 def is_only_overloaded(run: Run) -> bool:
     """Return whether requests that timed out or failed under load are the only reason why a run is not valid."""
     errors = frames.errors(run)
-    has_failures = not errors.empty or has_too_many_errors(run.blocks_of(LoadBlock))
+    has_failures = not errors.empty or has_too_many_errors(run._blocks_of(LoadBlock))
     wrong = errors.loc[[is_wrong_request(code) for code in errors["sqlstate"]], "requests"].sum()
     has_wrong_requests = wrong > MAX_ERROR_SHARE * run.table()["requests"].sum()
     has_crashed = any(fact.tag == CONTAINER_EXIT_TAG for fact in list_run_facts(run))

@@ -112,4 +112,4 @@ def is_stale_replica(run: Run, node_name: str) -> bool:
 
 def _list_disconnected(run: Run) -> list[str]:
     """Return the names of the replicas that were disconnected during a run, in that order."""
-    return [name for event in run.events_of(UserOperation) if event.verb == "disconnect" for name in event.targets]
+    return [name for event in run._events_of(UserOperation) if event.verb == "disconnect" for name in event.targets]

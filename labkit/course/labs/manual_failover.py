@@ -19,7 +19,7 @@ def wait_for_mode(cluster: Cluster, mode: str) -> None:
     """Wait until pg_stat_replication has a synchronous replica, or for "async" has none. Raises WaitTimeout."""
 
     def is_in_effect() -> bool:
-        is_async = all(row["sync_state"] == "async" for row in cluster.read_pg_stat_replication())
+        is_async = all(row["sync_state"] == "async" for row in cluster._read_pg_stat_replication())
         return is_async == (mode == "async")
 
     wait_until(is_in_effect, _RELOAD_DEADLINE_S, f"pg_stat_replication to show the mode {mode}", cluster.primary())

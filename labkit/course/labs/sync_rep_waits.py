@@ -25,7 +25,7 @@ def shows_no_waiting_commit(run: Run) -> bool:
 
 def _read_isolated_samples(run: Run) -> pd.DataFrame | None:
     """Return the killed node's wait events since the last disconnection; None if the run lacks one of the three."""
-    operations = run.events_of(UserOperation)
+    operations = run._events_of(UserOperation)
     kill = next((operation for operation in operations if operation.verb == "kill"), None)
     # Healthy commits wait in SyncRep too, so begin when the operation has ended, and with it the WAL receiver.
     disconnected_ns = [operation.t_ns for operation in operations if operation.verb in ("disconnect", "stop")]

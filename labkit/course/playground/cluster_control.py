@@ -167,4 +167,4 @@ ControlFactory = Callable[[], AbstractContextManager[ClusterControl]]
 def create_unmanaged_cluster() -> Iterator[ClusterControl]:
     """Create a temporary cluster without an HA manager. Raises the same errors as `labkit.cluster()`."""
     with factory.cluster(2, settings=SERVER_SETTINGS) as cluster:
-        yield UnmanagedClusterControl(cluster, cluster.relays)
+        yield UnmanagedClusterControl(cluster, cluster._relays)

@@ -91,7 +91,7 @@ class OrderWriters:
         """The acknowledgement time and the latency of each order of the last second, in nanoseconds."""
         self.route_to_servers([cluster.primary().name])
         options = {"options": write_load.SHOW_WARNINGS_OPTION, "client_encoding": "UTF8"}
-        targets = [Target(node.name, node.own_conninfo("app", **options), WRITERS) for node in cluster.nodes]
+        targets = [Target(node.name, node._own_conninfo("app", **options), WRITERS) for node in cluster.nodes]
         spec = LoadSpec(
             OrderWorkload(),
             (*targets, Target(_PAUSE_TARGET, "", 0)),

@@ -388,7 +388,7 @@ class RunDisplay:
         """Return the text and images that a notebook shows."""
         outputs = [
             *(self.chart.to_cell_outputs() if self.chart else ()),
-            build_html_output(tag("em", self.run.caption)),
+            build_html_output(tag("em", self.run._caption)),
         ]
         if self.sample is None:
             first, rest = build_summary_output(self.run.answer), outputs
@@ -409,7 +409,7 @@ class RunDisplay:
             render_warnings(answer),
             self.chart.html() if self.chart else "",
             render_settings(answer),
-            tag("small", self.run.caption),
+            tag("small", self.run._caption),
         )
         return {**self.mime_bundle, "text/html": with_style_sheet(html)}
 

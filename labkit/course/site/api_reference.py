@@ -54,8 +54,6 @@ def _render_reference_entry(name: str, value: Any) -> tuple[str, str]:
     options = [":members:"]
     if value is labkit.Run:  # Run inherits its analysis methods
         options.append(":inherited-members:")
-    if unlisted := sorted({*type.__dir__(value)} - {*dir(value)}):
-        options.append(f":exclude-members: {', '.join(unlisted)}")
     return "Classes", _format_autodoc_directive("class", f"labkit.{name}", *options)
 
 

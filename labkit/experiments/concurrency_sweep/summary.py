@@ -75,7 +75,7 @@ def summarize_run(run: Run) -> Answer:
         main_sentence = f"The peak was {peaks} requests/s, depending on the arm."
     rounds = min(int(curve.levels["rounds"].loc[curve.peak_users]) for curve in curves)
     few_rounds = [caveats.warn_about_too_few_rounds(rounds)] if rounds < intervals.MIN_ROUNDS else []
-    workload = search_hit_ratio.workload_label(run, run.blocks_of(LoadBlock)[0].workload)
+    workload = search_hit_ratio.workload_label(run, run._blocks_of(LoadBlock)[0].workload)
     rows = [*map(_build_peak_row, curves), *map(_build_p99_at_max_users_row, curves)]
     summary = Answer(
         question="How does throughput change as users are added?",

@@ -42,7 +42,7 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
         GeneratorPool() as generators,
         Progress(activity, len(schedule), "trials", about_s=about_s) as bar,
     ):
-        run.delete_unfinished_block_files()
+        run._delete_unfinished_block_files()
         run.update(planned=Counter(f"{replication}/{replication.level} {fault}" for _, replication, fault in schedule))
         finished_blocks = {block.block for block in run.blocks}
         for number, replication, fault in schedule:

@@ -9,7 +9,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from labkit._internal import exit_hooks, interrupts
-from labkit._internal.listed_members import UserFacing
 from labkit._internal.missing_packages import refuse_import_on_windows
 from labkit._internal.progress import Progress, print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
@@ -59,7 +58,7 @@ def _add_step_methods(drill_class: type[FailoverDrill]) -> type[FailoverDrill]:
 
 
 @_add_step_methods
-class FailoverDrill(UserFacing):
+class FailoverDrill:
     """One failover experiment, with a method for each of its steps.
 
         drill = labkit.FailoverDrill(labkit.Failover.build({"by_hand": True}))
@@ -186,7 +185,7 @@ class FailoverDrill(UserFacing):
         abort_error = RunError(f"the drill was left {stopped_at}, unfinished" + (f"; {cause}" if cause else ""))
         if failover_steps.LOSE_PRIMARY in self._completed and failover_steps.REJOIN not in self._completed:
             assert self.cluster is not None
-            remedy = self.cluster.make_remedy("down", "removes it", purge=True)
+            remedy = self.cluster._make_remedy("down", "removes it", purge=True)
             abort_error = RunError(f"{abort_error.reason}. The cluster is not healthy", remedy=remedy)
         # Mark the run as failed first: the process may be killed before the servers have stopped.
         self.run.set_status("failed", str(abort_error))
@@ -218,7 +217,7 @@ class FailoverDrill(UserFacing):
             replicas = [node.name for node in self._steps.cluster.nodes if node.name != self._steps.old_primary.name]
             if to not in replicas:
                 raise BadInput(f"to: {to!r} is not a replica; the replicas are: {', '.join(replicas)}")
-        choices = self.run.events_of(CandidateChosen)
+        choices = self.run._events_of(CandidateChosen)
         if not choices or choices[-1].chosen == to:
             return
         if self._steps is None or failover_steps.FENCE in self._completed:

@@ -121,7 +121,7 @@ def _build_caption(
         return (f"The writers reach {new}, and ", failure_span("their commits hang.")), (hint,)
     if trial.trial_block is None:
         return ("The writers have stopped.",), ()
-    audited = trial.run.events_of(happened.WritesAudited)[-1]
+    audited = trial.run._events_of(happened.WritesAudited)[-1]
     if last_step is failover_steps.REJOIN and trial.trial_block.rejoined:
         caption = (f"{old} is back, as a replica of {new}.",)
         if not trial.trial_block.ghosts:

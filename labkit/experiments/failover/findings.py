@@ -60,7 +60,7 @@ Its write test ran 10 users for 5 minutes, during which the primary was killed.
 
 def read_failover_result(run: Run) -> BuiltinFailoverBlock:
     """Return the result of the run's failover. Raises RunUnreadable if the step `read_back` has not run yet."""
-    trials = run.blocks_of(BuiltinFailoverBlock)
+    trials = run._blocks_of(BuiltinFailoverBlock)
     if not trials:
         raise _build_step_not_reached_error(run, READ_BACK)
     return trials[0]
@@ -86,7 +86,7 @@ def load_step_times(run: Run) -> pd.DataFrame:
     at_ms is the time since the primary was lost. took_ms is the step's duration, NaN if it was not timed. For a
     failover in progress, return the steps so far. Raises RunUnreadable if the primary has not been lost yet.
     """
-    events = run.events_of(Event)
+    events = run._events_of(Event)
     trial = read_failover_result(run) if run.blocks else None
     fault_ns = trial.fault_ns if trial is not None else _read_fault_time_ns(run)
     rows = []
@@ -114,7 +114,7 @@ def _find_step_event(
 
 def _read_fault_time_ns(run: Run) -> int:
     """Return the time of the fault from the run's events. Raises RunUnreadable if there was no fault yet."""
-    faults = run.events_of(happened.FaultInjected)
+    faults = run._events_of(happened.FaultInjected)
     if not faults:
         raise _build_step_not_reached_error(run, LOSE_PRIMARY)
     return faults[-1].at_ns
@@ -160,7 +160,7 @@ def tabulate_promotion_candidates(run: Run) -> pd.DataFrame:
 def _read_latest_decision_table(run: Run) -> list[PromotionCandidateRecord]:
     """Return the promotion candidates that the last `decide` call compared, even if it refused to promote any."""
     decisions = [
-        event for event in run.events_of(happened.StepEvent) if event.kind in (DECIDE.name, DECIDE.failure_event_kind)
+        event for event in run._events_of(happened.StepEvent) if event.kind in (DECIDE.name, DECIDE.failure_event_kind)
     ]
     tables = [
         event.table

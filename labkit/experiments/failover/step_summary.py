@@ -103,7 +103,7 @@ def summarize_step(run: Run, step: StepDefinition) -> StepSummary:
     kinds = (*(event_class.default_kind() for event_class in step.event_classes), step.failure_event_kind)
     lines = tuple(
         line
-        for event in run.events_of(Event)
+        for event in run._events_of(Event)
         if event.kind in kinds
         for line in _convert_event_to_lines(_fill_in_mode_and_level(event, run))
     )

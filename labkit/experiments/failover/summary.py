@@ -151,7 +151,7 @@ def _build_summary_notes(run: Run, trial: BuiltinFailoverBlock, audited: audit.D
             f"primary died, and {len(audited.recovered):,} "
             "survived. None of them was acknowledged, so none counts as lost."
         )
-    repointed = run.events_of(happened.ReplicasRepointed)
+    repointed = run._events_of(happened.ReplicasRepointed)
     if repointed and not any(event.followers for event in repointed):
         notes.append(f"No replica was left to follow {trial.new}: until one is back, new rows are on one server only.")
     if trial.ghosts:

@@ -18,7 +18,7 @@ find_validity_problems = frames.validity
 
 def list_imported_blocks(run: Run) -> list[ImportedBlock]:
     """Return the run's blocks, ordered by variant, workload and round."""
-    return run.blocks_of(ImportedBlock)
+    return run._blocks_of(ImportedBlock)
 
 
 def list_unpaired_variants(run: Run) -> list[str]:

@@ -67,7 +67,7 @@ def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
     # the command started, and False if writes had stopped earlier.
     began_after_repair = [
         (block.last_before_ns or 0) > block.healed_ns
-        for block in run.blocks_of(ManagedFailoverBlock)
+        for block in run._blocks_of(ManagedFailoverBlock)
         if block.healed_ns is not None and block.healed_ns < (block.first_after_ns or 0)
     ]
     if count := began_after_repair.count(False):

@@ -275,7 +275,7 @@ def find_worst_split_brain_trial(run: Run) -> ManagedFailoverBlock:
         return sum(rows_per_node), longest_dual_primary_ns(block.claims)
 
     tabulate_managed_trials(run)  # This raises RunUnreadable if there is no trial.
-    return max(run.blocks_of(ManagedFailoverBlock), key=rank_split_brain_severity)
+    return max(run._blocks_of(ManagedFailoverBlock), key=rank_split_brain_severity)
 
 
 def tabulate_results(run: Run) -> pd.DataFrame:

@@ -78,7 +78,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
         contextlib.ExitStack() as stack,
         Progress(description, len(schedule), "trials", about_s=total_s / len(names)) as bar,
     ):
-        run.delete_unfinished_block_files()
+        run._delete_unfinished_block_files()
         _record_schedule(run, p, schedule, versions, missing)
         finished_trials = {block.block for block in run.blocks}
         bar.update(len(finished_trials))
@@ -138,7 +138,7 @@ def _run_trial(
             if worker.ended or attempt == _MAX_ATTEMPTS or (trial is not None and trial.fault_timing):
                 raise
             run.record_event(events.TrialSetupFailed(block=number, reason=str(error)))
-            run.delete_unfinished_block_files(number)
+            run._delete_unfinished_block_files(number)
             worker.cluster = None
             continue
         failed_sync_audit = block.verdict == "false" and combination.replication.guaranteed_replicas

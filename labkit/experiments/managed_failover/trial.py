@@ -235,7 +235,7 @@ class ManagedFailoverTrial(TrialObserver):
     def _is_streaming(self, node: Node) -> bool:
         """Return whether `node` streams from the primary, even if the cluster has other problems."""
         with contextlib.suppress(ClusterError):
-            return node.application_name in query_streaming_replicas(self.cluster.primary())
+            return node._application_name in query_streaming_replicas(self.cluster.primary())
         return False
 
     # --- after the write load -----------------------------------------------------------------------------------------

@@ -125,7 +125,7 @@ def compare_averaged_with_true_p99(run: Run, arm: str) -> pd.DataFrame:
 def find_stall_interval(run: Run, arm: str = OPEN_LOOP) -> tuple[float, float] | None:
     """Return the start and end of the stall in an arm's block, in seconds after the warm-up; None if there was none."""
     facts = _find_block_of_arm(run, arm).facts
-    for event in run.events_of(ServerStalled):
+    for event in run._events_of(ServerStalled):
         if facts.warm_until_ns <= event.from_ns < facts.to_ns:
             begin, end = ((at - facts.warm_until_ns) / 1e9 for at in (event.from_ns, event.to_ns))
             return begin, end

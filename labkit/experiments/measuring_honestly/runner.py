@@ -65,7 +65,7 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
         primary, open_loop = cluster.primary(), OpenLoop(p.rate, "constant")
         primary.control.stop()
         primary.control.start()
-        primary.wait_ready(_READY_TIMEOUT_S)
+        primary._wait_ready(_READY_TIMEOUT_S)
         run_block("cold start", open_loop, p.block_s, warmup_s=0.0)
         # Choose the think time so that the closed loop sends at about the open workload's rate. The two loads then
         # differ only in that the closed loop's users wait for their responses.

@@ -23,7 +23,7 @@ REFERENCE_REPORT_ERROR = "terminating connection because of crash of another ser
 
 def list_promotion_attempts(run: Run) -> list[PromotionAttemptBlock]:
     """Return the run's pg_promote() attempts, except those skipped for lack of permission to damage standby.signal."""
-    return [block for block in run.blocks_of(PromotionAttemptBlock) if block.tried]
+    return [block for block in run._blocks_of(PromotionAttemptBlock) if block.tried]
 
 
 def describe_outcome(block: PromotionAttemptBlock) -> str:
@@ -34,7 +34,7 @@ def describe_outcome(block: PromotionAttemptBlock) -> str:
 def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate, for each state of standby.signal, the preflight check, what pg_promote() did, and the final role."""
     rows = {}
-    for block in run.blocks_of(PromotionAttemptBlock):
+    for block in run._blocks_of(PromotionAttemptBlock):
         if not block.tried:
             rows[CAUSE_DESCRIPTIONS[block.cause]] = {"pg_promote()": f"not tried: {block.reason}"}
             continue

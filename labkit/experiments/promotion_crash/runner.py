@@ -119,7 +119,7 @@ def start_as_replica(replica: Node) -> None:
     assert isinstance(replica.control, SupportsOfflineFileAccess)
     replica.control.write_file("standby.signal", "")
     replica.control.start()
-    replica.wait_ready(60)
+    replica._wait_ready(60)
 
 
 class CannotDamageStandbySignal(Exception):

@@ -27,7 +27,7 @@ _AVOIDANCE_FOLLOW_UP = FollowUp(
 
 def summarize_run(run: Run) -> Answer:
     """Summarize the crashes. Blame standby.signal only if the server log names it for every crash."""
-    attempts, tried = run.blocks_of(PromotionAttemptBlock), findings.list_promotion_attempts(run)
+    attempts, tried = run._blocks_of(PromotionAttemptBlock), findings.list_promotion_attempts(run)
     crashed, untried = [block for block in tried if block.crashed], [block for block in attempts if not block.tried]
     crash_count_text = f"crashed in {len(crashed) or 'none'} of {format_quantity(len(tried), 'set-up')}"
     says, adds, short = f"pg_promote() {crash_count_text}.", "", crash_count_text
@@ -84,7 +84,7 @@ def _build_preflight_follow_up(tried: list[PromotionAttemptBlock]) -> FollowUp:
 
 def build_summary_chart(run: Run) -> Chart | None:
     """Return a grid with the outcome of pg_promote() for each tested state of standby.signal."""
-    attempts = run.blocks_of(PromotionAttemptBlock)
+    attempts = run._blocks_of(PromotionAttemptBlock)
     rows = {_CAUSE_LABELS[block.cause]: _build_outcome_grid_cells(block) for block in attempts}
     columns = ["pg_promote()", "preflight", "after a repair"]
     return GridChart("What was done to standby.signal, and what happened", columns, rows)

@@ -48,7 +48,7 @@ def load_round_results(run: Run) -> pd.DataFrame:
     return pd.DataFrame(
         [
             {"label": f"{block.mode}/{block.level}"} | {name: getattr(block, name) for name in names}
-            for block in run.blocks_of(QuorumCommitBlock)
+            for block in run._blocks_of(QuorumCommitBlock)
         ]
     )
 
@@ -208,7 +208,7 @@ def find_validity_problems(run: Run) -> list[str]:
     """Return a problem for each block in which a transaction had an outcome other than `ok`."""
     return [
         f"block {block.block} ({block.mode}/{block.level}): {format_quantity(count, 'transaction')} ended as {outcome}"
-        for block in run.blocks_of(QuorumCommitBlock)
+        for block in run._blocks_of(QuorumCommitBlock)
         for outcome, count in block.transactions.items()
         if outcome != "ok" and count
     ]

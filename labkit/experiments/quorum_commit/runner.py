@@ -191,7 +191,7 @@ def _start_replicas(nodes: list[Node], cluster: Cluster) -> None:
     for node in nodes:
         node.control.start()
     for node in nodes:
-        node.wait_ready(_DEADLINE_S)
+        node._wait_ready(_DEADLINE_S)
     cluster.wait_streaming(_DEADLINE_S)
     cluster.wait_for_catchup(_DEADLINE_S)
 

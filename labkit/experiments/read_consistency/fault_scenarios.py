@@ -100,8 +100,8 @@ class FaultScenario:
                 time.sleep(duration_s)
             finally:
                 with replica.session() as connection:
-                    replica.repoint_without_waiting(primary, connection)
-                    replica.wait_following(primary, connection, DEADLINE_S)
+                    replica._repoint_without_waiting(primary, connection)
+                    replica._wait_following(primary, connection, DEADLINE_S)
 
     def _block_replay(self, replica: Node, primary: Node, duration_s: float) -> None:
         """Block WAL replay on the replica with a lock conflict.

@@ -37,7 +37,7 @@ TimeSpanNs = tuple[int, int]
 
 def list_completed_blocks(run: Run) -> list[ConsistencyBlock]:
     """Return the run's completed blocks. Raises RunUnreadable if there are none."""
-    completed = [block for block in run.blocks_of(ConsistencyBlock) if block.is_complete]
+    completed = [block for block in run._blocks_of(ConsistencyBlock) if block.is_complete]
     if not completed:
         raise RunUnreadable(f"{run.id} has no finished block: it was interrupted before anything was measured")
     return completed

@@ -35,7 +35,7 @@ def tabulate_slowdown_causes(run: Run) -> pd.DataFrame:
         )
         causes = ", ".join((explanation.cause, *explanation.also))
         rows.append((explanation.measured.statement, causes, f"{explanation} {' '.join(plans)}"))
-    for item in run.events_of(ExplainSkipped):
+    for item in run._events_of(ExplainSkipped):
         cause = "replay conflicts" if item.is_conflict else "cannot tell"
         rows.append((item.statement or "statements", cause, slowdown_causes.describe_missing_explain(item)))
     rows += [

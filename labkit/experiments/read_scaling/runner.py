@@ -206,7 +206,7 @@ def _add_round_rates(run: Run, number: int, rates: dict[str, _PairedRates]) -> A
     """
     pairs = list_comparisons(run.experiment, run.blocks)
     pair = min(pairs, key=lambda pair: NODES not in [difference.thing for difference in pair.differs], default=None)
-    for block in run.blocks_of(LoadBlock):
+    for block in run._blocks_of(LoadBlock):
         if pair and block.round == number and block.arm in (pair.against, pair.arm):
             rates[block.workload][block.arm == pair.arm].append(_compute_block_throughput(run, block))
     return pair

@@ -44,7 +44,7 @@ def diagnose_explained_statements(run: Run) -> list[TimingDiagnosis]:
 
     The list is empty unless the workload consisted of scripts.
     """
-    return [diagnose_replica_slowdown(event) for event in run.events_of(StatementExplained)]
+    return [diagnose_replica_slowdown(event) for event in run._events_of(StatementExplained)]
 
 
 def build_speed_difference_follow_up(run: Run, *, replicas_lost: bool) -> FollowUp:
@@ -76,7 +76,7 @@ def find_server_wide_causes(run: Run) -> Iterator[SlowdownCause]:
     The slower server may get less CPU, read more pages from outside shared_buffers, or have a longer network round
     trip.
     """
-    for compared in run.events_of(CacheAndCpuCompared):
+    for compared in run._events_of(CacheAndCpuCompared):
         yield from _find_cpu_causes(compared)
         yield from _find_cache_causes(compared)
     yield from _find_round_trip_causes(run)
@@ -101,7 +101,7 @@ def find_replay_conflicts(run: Run) -> list[SlowdownCause]:
 
 def _find_causes_from_explain(run: Run) -> Iterator[SlowdownCause]:
     """Yield the causes that EXPLAIN found, starting with the statement whose execution times differ most."""
-    for event in run.events_of(ExplainSkipped):
+    for event in run._events_of(ExplainSkipped):
         if event.is_conflict:
             yield SlowdownCause("replay conflicts", True, f"EXPLAIN of {event.statement}: {event.why}.")
     for explained in sorted(
@@ -162,7 +162,7 @@ def _find_cache_causes(compared: CacheAndCpuCompared) -> Iterator[SlowdownCause]
 
 def _find_round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
     """Yield a cause if one server has a clearly longer network round trip, which EXPLAIN's timings exclude."""
-    explained = run.events_of(StatementExplained)
+    explained = run._events_of(StatementExplained)
     if not explained or explained[0].primary.round_trip_ms is None:
         return
     first = explained[0]  # Use the first statement, which belongs to the script that runs most often.
@@ -175,7 +175,7 @@ def _find_round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
 
 
 def _describe_inconclusive(run: Run, *, replicas_lost: bool) -> str:
-    explained, skipped = diagnose_explained_statements(run), run.events_of(ExplainSkipped)
+    explained, skipped = diagnose_explained_statements(run), run._events_of(ExplainSkipped)
     for result in explained:
         if result.cause == "cannot tell":
             return f"Inconclusive. EXPLAIN of {result.measured.statement}: {str(result).removeprefix('Inconclusive. ')}"
@@ -193,4 +193,4 @@ def describe_missing_explain(event: ExplainSkipped) -> str:
 
 def was_explain_attempted(run: Run) -> bool:
     """Return whether the run tried to EXPLAIN statements, or recorded why it did not."""
-    return bool(run.events_of(StatementExplained) or run.events_of(ExplainSkipped))
+    return bool(run._events_of(StatementExplained) or run._events_of(ExplainSkipped))

@@ -80,7 +80,7 @@ def _build_summary(run: Run) -> Answer:
                 f"EXPLAIN of {explanation.measured.statement}: {explanation}"
                 for explanation in slowdown_causes.diagnose_explained_statements(run)
             ),
-            *map(slowdown_causes.describe_missing_explain, run.events_of(ExplainSkipped)),
+            *map(slowdown_causes.describe_missing_explain, run._events_of(ExplainSkipped)),
             *_build_original_report_notes(run, pair),
         ),
     )

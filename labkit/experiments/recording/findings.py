@@ -18,7 +18,7 @@ from labkit.results.store import Run
 
 def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return one row per label of the request log, with the label as its workload; without a log, one row of NaN."""
-    (block,) = run.blocks_of(ImportedBlock)
+    (block,) = run._blocks_of(ImportedBlock)
     if has_only_samples(run):
         row = {"workload": block.workload, "arm": block.arm, "measured_s": block.measured_s}
         return pd.DataFrame([row | {"requests_per_s": np.nan, "p99_ms": np.nan}])
@@ -40,4 +40,4 @@ def find_validity_problems(run: Run) -> list[str]:
     """List the problems of a load test, or the reason why the request log could not be used."""
     if not has_only_samples(run):
         return frames.validity(run)
-    return [*filter(None, [run.blocks_of(ImportedBlock)[0].log_problem]), *validity_problems(run)]
+    return [*filter(None, [run._blocks_of(ImportedBlock)[0].log_problem]), *validity_problems(run)]

@@ -165,7 +165,7 @@ def _record_run(
                     errors_recorded=False,
                 )
                 run.record_blocks(block)
-                if run.events_of(UserOperation):
+                if run._events_of(UserOperation):
                     with contextlib.suppress(LabkitError):
                         save_logs(run, cluster, lines=_LOG_LINES, since=log_position)
             if log is not None:

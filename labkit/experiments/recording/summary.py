@@ -17,7 +17,7 @@ _MAX_OPERATIONS = 3
 
 
 def summarize_run(run: Run) -> Answer:
-    (block,) = run.blocks_of(ImportedBlock)
+    (block,) = run._blocks_of(ImportedBlock)
     duration = format_duration(1e3 * block.measured_s)
     answer = Answer(
         question="How did the cluster perform during this recording?",
@@ -53,7 +53,7 @@ def build_summary_chart(run: Run) -> None:
 def _describe_operations(run: Run, block: ImportedBlock) -> str:
     """List the first operations on the cluster. Include those outside the logged load, as pgbench ends at a kill."""
     operations = []
-    for event in run.events_of(UserOperation):
+    for event in run._events_of(UserOperation):
         when = f"at {(event.at_ns - block.from_ns) / 1e9:.1f} s"
         if not block.from_ns <= event.at_ns <= block.to_ns:
             when = "before the first request" if event.at_ns < block.from_ns else "after the last request"

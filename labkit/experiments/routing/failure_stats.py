@@ -78,7 +78,7 @@ def compute_disruption_timeline(run: Run) -> pd.DataFrame:
         bad: the share of the requests that failed or took longer than a second.
     """
     columns, parts = ["start_ns", "latency_ns", "outcome"], []
-    for block in run.blocks_of(RouteBlock):
+    for block in run._blocks_of(RouteBlock):
         if block.trouble_ns is None:
             continue
         for rows in run.iter_table_batches("ops", columns, block.block):

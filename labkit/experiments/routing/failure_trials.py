@@ -230,7 +230,7 @@ def _await_new_primary(cluster: Cluster, old: Node) -> Node:
     if isinstance(cluster, ManagedCluster):
 
         def find_primary() -> Node | None:
-            survivors = cluster.without(old.name).nodes
+            survivors = cluster._without(old.name).nodes
             return next((node for node in survivors if query_role_or_none(node) == "primary"), None)
 
         new = wait_until(find_primary, _RECOVERY_TIMEOUT_S, f"{cluster.title} to promote a replica", interval_s=0.05)

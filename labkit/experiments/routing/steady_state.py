@@ -94,7 +94,7 @@ def _schedule_round(
 
 
 def _select_workload_blocks(reads: PreparedLoad, name: str) -> list[LoadBlock]:
-    return [block for block in reads.run.blocks_of(LoadBlock) if block.workload == name]
+    return [block for block in reads.run._blocks_of(LoadBlock) if block.workload == name]
 
 
 def _find_routes_needing_more_rounds(

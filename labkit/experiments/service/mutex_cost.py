@@ -69,7 +69,7 @@ def tabulate_replica_selection_cost(run: Run) -> pd.DataFrame:
     """
     needed_ns = read_reference_report_rates().implied_overhead_ns
     rows: dict[str, dict[str, str]] = {}
-    for cost in run.events_of(NodeSelectionTiming):
+    for cost in run._events_of(NodeSelectionTiming):
         median, low, high = map(float, intervals.median_with_interval(cost.pick_ns))
         by = "alone" if cost.threads == 1 else f"by {format_quantity(cost.threads, 'thread')} at once"
         cells = rows.setdefault(cost.policy, {})
@@ -86,7 +86,7 @@ def tabulate_replica_selection_cost(run: Run) -> pd.DataFrame:
 
 def estimate_max_mutex_cost_ns(run: Run) -> float | None:
     """Return the upper confidence limit of the time to pick a replica under a mutex, or None if it was not timed."""
-    locked = [cost.pick_ns for cost in run.events_of(NodeSelectionTiming) if cost.policy == LOCKED_POLICY]
+    locked = [cost.pick_ns for cost in run._events_of(NodeSelectionTiming) if cost.policy == LOCKED_POLICY]
     return max(
         (finite_or_none(float(intervals.median_with_interval(ns)[2])) or max(ns) for ns in locked),
         default=None,

@@ -41,7 +41,7 @@ def read_required_events[E: Event](run: Run, kind: type[E]) -> list[E]:
 
     If there are no such events, raises RunDamaged if the run is complete, or RunUnreadable if it is not.
     """
-    events, name = run.events_of(kind), kind.model_fields["kind"].default
+    events, name = run._events_of(kind), kind.model_fields["kind"].default
     if not events and run.status == "complete":
         raise RunDamaged(f"{run.id} is complete, and its events.jsonl has no {name!r} event: events are missing")
     if not events:

@@ -88,7 +88,7 @@ def _record_topology(run: Run, cluster: Cluster, when: str) -> None:
     for node in cluster.nodes:
         position = node.lsn()
         run.record_event(NodeSnapshot(when=when, node=node.name, role=position.role, position=str(position)))
-    for row in cluster.read_pg_stat_replication():
+    for row in cluster._read_pg_stat_replication():
         columns = {name: row[name] for name in ("application_name", "state", "sync_state")}
         run.record_event(ReplicationSnapshot(when=when, **columns))
     with cluster.primary().session() as connection:
@@ -313,7 +313,7 @@ def _invalidate_slot_and_rebuild_replica(run: Run, cluster: Cluster, p: Streamin
             connection.execute("SELECT pg_switch_wal()")
             connection.execute("CHECKPOINT")
         replica.control.start()
-        replica.wait_ready(DEADLINE_S)
+        replica._wait_ready(DEADLINE_S)
         line = wait_until(lambda: _find_missing_wal_error(replica), DEADLINE_S, "a missing-WAL error", replica)
         assert line is not None
         run.record_event(SlotLost(node=replica.name, line=line, role=replica.role()))
@@ -332,7 +332,7 @@ def _find_missing_wal_error(replica: Node) -> str | None:
 
 def _wait_until_replica_is_synchronous(cluster: Cluster, replica: Node) -> None:
     def is_synchronous() -> bool:
-        states: list[dict[str, Any]] = cluster.read_pg_stat_replication()
+        states: list[dict[str, Any]] = cluster._read_pg_stat_replication()
         return any(row["application_name"] == replica.name and row["sync_state"] == "sync" for row in states)
 
     wait_until(is_synchronous, DEADLINE_S, "the first replica to be synchronous", replica)

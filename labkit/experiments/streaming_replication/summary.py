@@ -77,7 +77,7 @@ def summarize_run(run: Run) -> Answer:
     adds = f"The longest lag was {main.longest_lag_text}."
     if not main.missed_count:
         says, adds = f"All {len(main.missed_ms):,} reads found the row, at {setting}.", "Other reads may still miss it."
-    replicas = {visibility.node for visibility in run.events_of(CommitVisibilityDelays)}
+    replicas = {visibility.node for visibility in run._events_of(CommitVisibilityDelays)}
     return Answer(
         question=_QUESTION,
         says=says,
@@ -123,7 +123,7 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 def _read_events[E: Event](run: Run, kind: type[E]) -> Sequence[E]:
     """Return the events of one kind; an interrupted run may have none. Raises RunDamaged if a complete run has none."""
-    return read_required_events(run, kind) if run.status == "complete" else run.events_of(kind)
+    return read_required_events(run, kind) if run.status == "complete" else run._events_of(kind)
 
 
 def _group_reads_by_commit_level(run: Run) -> list[_ReadsAtCommitLevel]:
@@ -157,8 +157,8 @@ def _build_commit_level_row(level: _ReadsAtCommitLevel) -> KeyFigure:
 def _build_remote_apply_follow_up(run: Run) -> list[FollowUp]:
     question = "Which level guarantees the row is visible?"
     guarantee = f"Only `{_REMOTE_APPLY}`, on the synchronous replica."
-    waited_for = {commits.synchronous for commits in run.events_of(CommitLatencies) if commits.level == _REMOTE_APPLY}
-    for visibility in run.events_of(CommitVisibilityDelays):
+    waited_for = {commits.synchronous for commits in run._events_of(CommitLatencies) if commits.level == _REMOTE_APPLY}
+    for visibility in run._events_of(CommitVisibilityDelays):
         if visibility.level == _REMOTE_APPLY and visibility.node in waited_for:
             missed = compute_visibility_delay_ms(visibility)
             text = f"{guarantee} On {visibility.node}, {(missed > 0).sum():,} of {len(missed):,} reads missed the row."

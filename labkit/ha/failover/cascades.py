@@ -51,7 +51,7 @@ def read_upstream(cluster: Cluster, node: Node, session: sql.Connection | None =
     """
     settings = sql.read_settings_fast(session, _UPSTREAM_SETTINGS) if session else _read_upstream_settings(node)
     with contextlib.suppress(psycopg.ProgrammingError):  # primary_conninfo is malformed
-        others = [other for other in cluster.member_nodes if other.name != node.name]
+        others = [other for other in cluster._member_nodes if other.name != node.name]
         return find_upstream(settings["primary_conninfo"], others), parse_own_slot(settings["primary_slot_name"])
     return None, ""
 
@@ -59,7 +59,7 @@ def read_upstream(cluster: Cluster, node: Node, session: sql.Connection | None =
 def _read_upstream_settings(node: Node) -> dict[str, str]:
     with contextlib.suppress(ClusterError):
         if node.control.running() and not node.is_frozen():
-            with node.own_session(connect_timeout=2) as session:
+            with node._own_session(connect_timeout=2) as session:
                 if sql.read_role(session) == "replica":
                     return sql.read_settings_fast(session, _UPSTREAM_SETTINGS)
         elif isinstance(node.control, SupportsOfflineFileAccess) and offline_state.has_standby_signal(node):
@@ -69,7 +69,7 @@ def _read_upstream_settings(node: Node) -> dict[str, str]:
 
 def list_downstream_slots(cluster: Cluster, upstream: Node) -> dict[str, str]:
     """Map each member that is configured to stream from `upstream` through a slot to the name of that slot."""
-    configured = {node.name: read_upstream(cluster, node) for node in cluster.member_nodes if node is not upstream}
+    configured = {node.name: read_upstream(cluster, node) for node in cluster._member_nodes if node is not upstream}
     return {name: slot for name, (source, slot) in configured.items() if source is upstream and slot}
 
 
@@ -84,7 +84,7 @@ def find_healthy_upstream(cluster: Cluster, node: Node, primary: Node) -> Node |
     upstream, slot = read_upstream(cluster, node)
     with contextlib.suppress(ClusterError):
         while upstream is not None and upstream not in (primary, node, *chain):
-            with upstream.own_session(connect_timeout=2) as session:
+            with upstream._own_session(connect_timeout=2) as session:
                 if not has_slot(session, slot) or not sql.read_upstream_address(session):
                     return None
                 chain.append(upstream)

@@ -50,7 +50,7 @@ class ComposeSteps(ProviderSteps):
 
     @override
     def prepare_survey(self, old_primary: OldPrimary) -> None:
-        earlier_names = [node.application_name for node in self._cluster.nodes]
+        earlier_names = [node._application_name for node in self._cluster.nodes]
         old_primary.standby_names = [name for name in (*earlier_names, *self._standby_names.values()) if name]
         old_primary.shares_sync_setting = False
 

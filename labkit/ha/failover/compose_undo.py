@@ -156,8 +156,8 @@ class FailoverUndo:
                 control.stop()
             control.remove_file("standby.signal")
         control.start()
-        self._old.wait_ready(self._deadline_s)
-        with self._old.own_session() as connection:
+        self._old._wait_ready(self._deadline_s)
+        with self._old._own_session() as connection:
             identifier = int(sql.read_system_identifier(connection)) % 2**64
             if sql.read_role(connection) != "primary" or identifier != control.server.system_identifier:
                 reason = "it has not started as the primary of this cluster"
@@ -221,7 +221,7 @@ class FailoverUndo:
                 return
             _kill(node)
             if role is None and (slots := _SLOT_EXISTS.findall(output)):
-                with self._old.own_session() as connection:
+                with self._old._own_session() as connection:
                     sql.drop_slot(connection, slots[-1])
             elif role is None and _NOT_EMPTY in output:
                 self._backup.empty(control)
@@ -249,23 +249,23 @@ class FailoverUndo:
 
     def _wait_for_streaming(self) -> None:
         """Wait until every replica streams, from its upstream of before the failover, and has the primary's WAL."""
-        with self._old.own_session() as connection:
+        with self._old._own_session() as connection:
             target = sql.read_wal_position(connection).flushed or 0
         for node in self._replicas:
             node.control.start()  # it may have been stopped since an earlier call restored it
-            node.wait_ready(self._deadline_s)
+            node._wait_ready(self._deadline_s)
             node.reconnect()
             settings = node.settings(["primary_conninfo", "primary_slot_name"])
             upstream = replication.find_upstream(node, settings["primary_conninfo"]) or self._old
             if upstream in self._kept or not settings["primary_conninfo"]:  # it was rebuilt after the failover
                 node.repoint(self._old, self._deadline_s)
             elif settings["primary_slot_name"]:  # a base backup has no slots, so a refilled upstream lacks this one
-                with upstream.own_session() as connection:
+                with upstream._own_session() as connection:
                     sql.create_slot(connection, settings["primary_slot_name"])
         for node in self._replicas:
 
             def has_caught_up(node: Node = node) -> bool:
-                with node.own_session() as connection:
+                with node._own_session() as connection:
                     is_streaming = sql.read_upstream_address(connection) is not None
                     return is_streaming and sql.read_wal_position(connection).highest_lsn >= target
 
@@ -279,7 +279,7 @@ class FailoverUndo:
                 node.reload()
 
     def _finish(self) -> None:
-        with self._old.own_session() as connection:
+        with self._old._own_session() as connection:
             for slot in sql.list_physical_slots(connection):
                 if slot == _SLOT or slot.startswith(disconnection.HELD_SLOT_PREFIX):
                     sql.drop_slot(connection, slot)
@@ -302,7 +302,7 @@ class FailoverUndo:
         control, writes = get_control(self._old), ""
         if self._first_xid is not None:
             writes = f"; any rows that clients wrote meanwhile are only on {control.name}"
-            with contextlib.suppress(ClusterError), self._old.own_session() as connection:
+            with contextlib.suppress(ClusterError), self._old._own_session() as connection:
                 sql.drop_slot(connection, _SLOT)
                 # A checkpoint also counts the transactions that still wait for a synchronous replica.
                 connection.execute("CHECKPOINT")

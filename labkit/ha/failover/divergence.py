@@ -31,7 +31,7 @@ def find_diverged_nodes(
         node.name: timeline_history.read_server_history(sessions[node.name])
         if node.name in sessions
         else offline_state.read_timeline_history(node)
-        for node in cluster.member_nodes
+        for node in cluster._member_nodes
     }
     recorded, reference = read_diverged_nodes(cluster), histories.pop(primary.name)
     if reference is None:
@@ -108,7 +108,7 @@ def _has_unresolved_split_brain_commits(node: Node, last_primary: Node) -> bool:
 
 
 def read_diverged_nodes(cluster: Cluster) -> set[str]:
-    return {node.name for node in cluster.member_nodes if progress_journal.read_rejoin_state(cluster, node.name).stray}
+    return {node.name for node in cluster._member_nodes if progress_journal.read_rejoin_state(cluster, node.name).stray}
 
 
 def record_diverged_nodes(cluster: Cluster, names: Iterable[str]) -> None:
@@ -122,7 +122,7 @@ def record_diverged_nodes(cluster: Cluster, names: Iterable[str]) -> None:
 
 def refresh_diverged_nodes(cluster: Cluster, primary: Node) -> set[str]:
     """Find, record and return the nodes that have diverged from a running primary. Raises ClusterError."""
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         diverged = find_diverged_nodes(cluster, primary, {primary.name: connection})
     record_diverged_nodes(cluster, diverged)
     return diverged

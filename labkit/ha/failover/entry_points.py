@@ -45,7 +45,7 @@ def fail_over(
     if not failed and progress_journal.read_failover_progress(cluster) is None:
         _check_no_primary_responds(hide_partitioned_nodes(cluster))
     if successor:
-        cluster.check_not_partitioned(cluster.node(successor), "no replica could follow it")
+        cluster._check_not_partitioned(cluster.node(successor), "no replica could follow it")
         cluster.node(successor).role()  # raises if it does not respond
     with contextlib.closing(FailoverSteps(cluster, failed or None, policy, log=_log_step)) as steps:
         return steps.run(on_promoted)
@@ -77,7 +77,7 @@ def rejoin(cluster: Cluster, node: Node) -> str:
     standalone_nodes.reload_nodes(cluster)
     with progress_journal.hold_failover_lock(cluster):
         primary = rejoining.find_source_primary(cluster, node)
-        cluster.check_not_partitioned(primary, f"{node.name} cannot follow it")
+        cluster._check_not_partitioned(primary, f"{node.name} cannot follow it")
         cluster.heal(node)
         if node.control.running():
             node.resume()
@@ -87,22 +87,22 @@ def rejoin(cluster: Cluster, node: Node) -> str:
                 node.kill()
         outcome = recover_node(cluster, node, primary) or "the node follows the primary again"
         node.reconnect()
-        with node.own_session() as connection:
-            node.wait_following(cascades.find_healthy_upstream(cluster, node, primary) or primary, connection)
-        topology.drop_abandoned_slots([node], cluster.member_nodes)
+        with node._own_session() as connection:
+            node._wait_following(cascades.find_healthy_upstream(cluster, node, primary) or primary, connection)
+        topology.drop_abandoned_slots([node], cluster._member_nodes)
         rejoining.restore_sync_if_lowered(cluster, node, primary)
     log.info("%s: %s", node.name, outcome)
     return outcome
 
 
 def build_rejoin_remedy(cluster: Cluster, node: Node) -> Remedy:
-    return cluster.make_remedy("rejoin", "brings it back", node=node.name)
+    return cluster._make_remedy("rejoin", "brings it back", node=node.name)
 
 
 def check_all_reachable(cluster: Cluster, consequence: str) -> None:
     """Raise ClusterError if a node is partitioned or frozen: the primary's shutdown would wait for that node."""
     for node in cluster.nodes:
-        cluster.check_not_partitioned(node, consequence)
+        cluster._check_not_partitioned(node, consequence)
         if node.is_frozen():
             remedies = make_text_remedy("its `resume()` unfreezes it")
             raise ClusterError(f"the node is frozen, so {consequence}", node=node.name, remedy=remedies)
@@ -124,12 +124,12 @@ def _check_no_primary_responds(cluster: Cluster) -> None:
 
 def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:
     """Raise ClusterError if a new primary would have fewer replicas than `synchronous_standby_names` requires."""
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         setting, streaming = sync_replication.read_sync_setting(connection), sql.list_streaming_replicas(connection, 0)
     for replica in cluster.replicas():  # the switchover makes a cascaded replica a direct standby if commits need it
-        with replica.own_session() as connection:
+        with replica._own_session() as connection:
             streaming |= sql.list_streaming_replicas(connection, 0)
-    others = [node for node in cluster.member_nodes if node is not primary]
+    others = [node for node in cluster._member_nodes if node is not primary]
     not_streaming = [node for node in others if not (node.name in streaming and node.control.running())]
     if (followers := len(others) - len(not_streaming)) < setting.guaranteed_replicas:
         reason = (

@@ -46,8 +46,8 @@ class FailureDetector:
         self, node: Node, others: Sequence[Node] = (), interval_s: float = 0.02, patience_s: float = 1.0
     ) -> None:
         self.node, self.interval_s, self.patience_s = node, interval_s, patience_s
-        self._connection = node.own_connection()
-        self._others = {other.name: other.own_connection() for other in others}
+        self._connection = node._own_connection()
+        self._others = {other.name: other._own_connection() for other in others}
         self.replication = sync_replication.read_sync_setting(self._connection)
         self.timeline = sql.read_newest_timeline(self._connection)
         self._last_settings = ("", "")
@@ -99,7 +99,7 @@ class FailureDetector:
     def _try_reconnect(self, patience_s: float) -> str:
         """Try to replace the connection with a new one. Return why the server did not respond, or "" if it did."""
         try:
-            connection = self.node.own_connection(connect_timeout=patience_s)
+            connection = self.node._own_connection(connect_timeout=patience_s)
         except ClusterError as error:
             timed_out = isinstance(error.__cause__, psycopg.errors.ConnectionTimeout)
             if timed_out and patience_s < _SLOW_LOGIN_S and is_responding(self.node):
@@ -117,7 +117,7 @@ class FailureDetector:
             self._others.pop(name).close()
         for name in wanted.keys() - self._others.keys():
             with contextlib.suppress(ClusterError):
-                self._others[name] = wanted[name].own_connection(connect_timeout=2)
+                self._others[name] = wanted[name]._own_connection(connect_timeout=2)
 
     def take_replica_connections(self) -> dict[str, sql.Connection]:
         """Hand over the connections to the replicas, by node name. The caller must close them."""

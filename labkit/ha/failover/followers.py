@@ -122,13 +122,13 @@ class FollowingReplicas:
                 or disconnection.has_disconnect_setting(session)
                 or cascades.read_upstream(self._cluster, node, session)[0] is not upstream
             ):
-                node.repoint_without_waiting(upstream, session, self._sessions[upstream.name])
+                node._repoint_without_waiting(upstream, session, self._sessions[upstream.name])
 
     def _wait_following(self, name: str, upstream: Node, new: Node, deadline: float) -> None:
         # Give each replica at least a second, even if an earlier replica has used up the deadline.
         left_s = max(1.0, deadline - time.monotonic())
         with self._exclude_replica_on_error(name, new, left_s) as (node, session):
-            node.wait_following(upstream, session, left_s, self._sessions[upstream.name])
+            node._wait_following(upstream, session, left_s, self._sessions[upstream.name])
 
     def _read_slot_name(self, name: str, new: Node) -> str:
         with self._exclude_replica_on_error(name, new) as (node, session):
@@ -166,7 +166,7 @@ class FollowingReplicas:
                 error.node = new.name
                 raise
             error.node = name
-            error.remedies = error.remedies or (self._cluster.make_remedy("rejoin", "brings it back", node=name),)
+            error.remedies = error.remedies or (self._cluster._make_remedy("rejoin", "brings it back", node=name),)
             self.left_behind.setdefault(name, error)
 
 
@@ -181,7 +181,7 @@ def explain_required_rejoin(
     has_diverged = replica.name in divergence.read_diverged_nodes(cluster)
     fork_lsn = 0 if has_diverged else timeline_history.find_common_wal_end(source, session)
     if problem := describe_divergence(replica.replayed or 0, fork_lsn, new.name):
-        remedy = cluster.make_remedy("rejoin", "rewinds it", node=replica.name)
+        remedy = cluster._make_remedy("rejoin", "rewinds it", node=replica.name)
         return ClusterError(problem, node=replica.name, remedy=remedy)
     if not replica.may_have_more and replica.highest_lsn < sql.read_oldest_wal_lsn(source):
         return ClusterError(describe_missing_wal(replica.highest_lsn, new.name), node=replica.name)

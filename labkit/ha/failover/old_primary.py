@@ -62,10 +62,10 @@ def identify_failed_primary(cluster: Cluster) -> Node:
 def _build_live_primary_error(cluster: Cluster, primaries: Sequence[str], unresponsive: Sequence[str]) -> ClusterError:
     """Build the error for a cluster that still has a primary, with remedies for its unhealthy replicas."""
     availability = f"{', '.join(unresponsive)} does not respond" if unresponsive else "every node responds"
-    detached = cluster.find_non_replicating_nodes()
+    detached = cluster._find_non_replicating_nodes()
     remedies = [remedy for error in detached.values() for remedy in error.remedies]
     if starting := [name for name in unresponsive if name not in detached]:
-        remedies.append(cluster.make_remedy("up", f"starts {', '.join(starting)}"))
+        remedies.append(cluster._make_remedy("up", f"starts {', '.join(starting)}"))
     return ClusterError(
         f"{', '.join(primaries)} is primary: there is nothing to fail over ({availability})",
         remedy=[*remedies, Remedy("again", "names the old primary, if this one was promoted by hand", old="NODE")],
@@ -352,7 +352,7 @@ class OldPrimary:
         return history, cache(lambda: override or log_completeness.explain_incomplete_log(primary, log, reported))
 
     def _list_member_names(self, cluster: Cluster) -> set[str]:
-        return {name.lower() for name in (*(node.name for node in cluster.member_nodes), *self.standby_names)}
+        return {name.lower() for name in (*(node.name for node in cluster._member_nodes), *self.standby_names)}
 
     def _explain_external_acknowledgement(
         self, cluster: Cluster, primary: Node, replayed_until: float | None, loss: rules.UnreplicatedWal | None

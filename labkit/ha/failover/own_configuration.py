@@ -76,8 +76,8 @@ def restore_files(node: Node, primary: Node, saved: Mapping[str, str], deadline_
                 f"{node.name} does not start with its ALTER SYSTEM settings; dropped {', '.join(missing)}",
                 in_hand_in=True,
             )
-        with node.own_session() as connection:
-            node.wait_following(primary, connection, deadline_s)
+        with node._own_session() as connection:
+            node._wait_following(primary, connection, deadline_s)
     if saved.get(_AUTO_CONF):
         own, current, on_primary = (
             _parse_own_settings(text).items()
@@ -139,4 +139,4 @@ def _restart_with_files(node: Node, texts: Mapping[str, str], deadline_s: float)
     for name, text in texts.items():
         node.control.write_file(name, text)
     node.control.start()
-    node.wait_ready(deadline_s)
+    node._wait_ready(deadline_s)

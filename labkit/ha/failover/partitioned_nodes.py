@@ -54,6 +54,6 @@ def freeze_partitioned_nodes(cluster: Cluster) -> Iterator[None]:
 
 
 def _list_nodes_behind_blocked_relays(cluster: Cluster) -> list[Node]:
-    relayed = [node for node in cluster.member_nodes if not isinstance(node.control, Isolatable)]
+    relayed = [node for node in cluster._member_nodes if not isinstance(node.control, Isolatable)]
     partitioned = cluster.partitioned() if relayed else set()  # querying Docker would lengthen the outage
     return [node for node in relayed if node.name in partitioned]

@@ -119,7 +119,7 @@ def describe_unfinished_operation(cluster: Cluster) -> ClusterError | None:
     progress = read_failover_progress(cluster)
     if progress is None:
         rejoining = [node.name for node in cluster.nodes if read_rejoin_state(cluster, node.name).begun]
-        remedies = [cluster.make_remedy("rejoin", "restarts it", node=node) for node in rejoining]
+        remedies = [cluster._make_remedy("rejoin", "restarts it", node=node) for node in rejoining]
         reason = f"the rejoin of {' and '.join(rejoining)} is in progress, or was interrupted"
         return ClusterError(reason, remedy=remedies) if rejoining else None
     chosen = f", to {progress.new}" if progress.new else ""
@@ -127,8 +127,8 @@ def describe_unfinished_operation(cluster: Cluster) -> ClusterError | None:
     return ClusterError(
         f"a failover from {progress.old}{chosen} is in progress, or was interrupted, at step {progress.step}{fenced}",
         remedy=[
-            cluster.make_remedy("failover", "resumes it"),
-            cluster.make_remedy("down", "deletes the cluster", purge=True),
+            cluster._make_remedy("failover", "resumes it"),
+            cluster._make_remedy("down", "deletes the cluster", purge=True),
         ],
     )
 

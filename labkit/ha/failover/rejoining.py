@@ -81,7 +81,7 @@ def rejoin(
     progress = replace(progress, replication=sync_setting, begun=True, kept=copy_path, own_files=own_files)
     progress_journal.write_rejoin_state(cluster, old.name, progress)
     own_configuration.remove_blocking_settings(old)
-    with new.own_session() as connection:
+    with new._own_session() as connection:
         flushed_lsn = sql.flush_wal(connection)
         sql.create_slot(connection, old.name)
         # pg_rewind reads the timeline from pg_control, which a promotion updates only at the next checkpoint.
@@ -116,7 +116,7 @@ def rejoin(
         restore_sync_replication(cluster, new, progress.replication, flushed_lsn, old, deadline_s)
     progress_journal.remove_rejoin_state(cluster, old.name)
     failover = progress_journal.read_failover_progress(cluster)
-    if failover and failover.old == old.name and not cluster.find_non_replicating_nodes():
+    if failover and failover.old == old.name and not cluster._find_non_replicating_nodes():
         # An interrupted failover has no work left once the old primary and all replicas follow, so delete its record.
         progress_journal.remove_failover_progress(cluster)
     if log is not None:
@@ -127,7 +127,7 @@ def rejoin(
 def check_can_rebuild(old: Node, new: Node) -> None:
     """Raise ClusterError if the data directory of `old` cannot be replaced with a copy of `new`."""
     if isinstance(old.control, SupportsBaseBackup):
-        with new.own_session() as connection:
+        with new._own_session() as connection:
             old.control.check_base_backup(connection)
 
 
@@ -141,13 +141,13 @@ def find_source_primary(cluster: Cluster, old: Node) -> Node:
     """
     _check_may_rejoin(cluster, old)
     try:
-        return cluster.find_rebuild_source(old.name)
+        return cluster._find_rebuild_source(old.name)
     except ClusterError:
-        others = [n for n in cluster.member_nodes if n is not old and offline_state.has_standby_signal(n) is False]
+        others = [n for n in cluster._member_nodes if n is not old and offline_state.has_standby_signal(n) is False]
         if offline_state.has_standby_signal(old) or len(others) != 1 or others[0].control.running():
             raise
         others[0].control.start()
-        others[0].wait_ready()
+        others[0]._wait_ready()
         return others[0]
 
 
@@ -164,7 +164,7 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
     old_history = offline_state.read_timeline_history(old)
     if old_history is None or (has_diverged and not _timeline_shows_divergence(old, new)):
         return None
-    with new.own_session() as connection:
+    with new._own_session() as connection:
         new_history, flushed = (
             timeline_history.read_server_history(connection),
             sql.read_wal_position(connection).flushed,
@@ -194,7 +194,7 @@ def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) ->
     """
     settings = []
     for node in (new, *(node for node in cluster.replicas() if node is not old)):
-        with node.own_session() as connection:
+        with node._own_session() as connection:
             settings.append(
                 (node is not new and pending_sync_config.read_pending_setting(cluster, node.name))
                 or sync_replication.read_sync_setting(connection)
@@ -227,9 +227,9 @@ def restore_sync_replication(
     Raises ClusterError or WaitTimeout. After a timeout, `new` gets back the setting that it had before this call.
     """
     roles = cluster.roles()
-    responsive = [node for node in cluster.member_nodes if roles[node.name]]  # a hung node cannot be configured
-    with new.own_session() as source:
-        streaming = sql.list_streaming_replicas(source, min_lsn) - cluster.nodes_partitioned_from(new)
+    responsive = [node for node in cluster._member_nodes if roles[node.name]]  # a hung node cannot be configured
+    with new._own_session() as source:
+        streaming = sql.list_streaming_replicas(source, min_lsn) - cluster._nodes_partitioned_from(new)
         obstacles = {
             node.name: _explain_missing_acknowledgements(node, wanted, new, source)
             for node in responsive
@@ -244,7 +244,7 @@ def restore_sync_replication(
         ):
             for node in responsive:
                 others = rules.order_sync_standby_names(
-                    [other.name for other in cluster.member_nodes if other is not node], sync_candidates
+                    [other.name for other in cluster._member_nodes if other is not node], sync_candidates
                 )
                 node.configure(sync_replication.build_node_settings(capped if node is new else wanted, others))
             sync_replication.wait_until_enforced(new, source, capped, deadline_s)
@@ -280,19 +280,19 @@ def restore_sync_if_lowered(cluster: Cluster, rejoined: Node, new: Node) -> None
 
     Raises ClusterError, WaitTimeout.
     """
-    with new.own_session() as connection:
+    with new._own_session() as connection:
         current = sync_replication.read_sync_setting(connection)
     if read_sync_setting_before_failover(cluster, rejoined, new).guaranteed_replicas > current.guaranteed_replicas:
-        with restore_sync_replication_on_exit(cluster, rejoined, new), rejoined.own_session() as session:
+        with restore_sync_replication_on_exit(cluster, rejoined, new), rejoined._own_session() as session:
             if upstream := cascades.find_healthy_upstream(cluster, rejoined, new):
                 print_to_stderr(
                     f"warning: {rejoined.name} now streams from {new.name} instead of {upstream.name}: "
                     "commits need it as a synchronous standby",
                     in_hand_in=True,
                 )
-                with new.own_session() as source:
-                    rejoined.repoint_without_waiting(new, session, source)
-            rejoined.wait_following(new, session)
+                with new._own_session() as source:
+                    rejoined._repoint_without_waiting(new, session, source)
+            rejoined._wait_following(new, session)
 
 
 def _explain_missing_acknowledgements(
@@ -301,7 +301,7 @@ def _explain_missing_acknowledgements(
     """Return why a streaming replica cannot acknowledge commits, or None. Under remote_apply, replay must not stall."""
     if wanted.level != "remote_apply":
         return None
-    with replica.own_session() as session:
+    with replica._own_session() as session:
         return followers.explain_stalled_replay(replica, session, new, source)
 
 
@@ -316,7 +316,7 @@ def restore_sync_replication_on_exit(cluster: Cluster, old: Node, new: Node) -> 
     own_files = _read_own_files(old, progress)
     progress = replace(progress, replication=previous_setting, begun=True, own_files=own_files)
     progress_journal.write_rejoin_state(cluster, old.name, progress)
-    with new.own_session() as connection:
+    with new._own_session() as connection:
         flushed_lsn = sql.flush_wal(connection)
     with _keep_cascade_slots(cluster, old):
         yield
@@ -344,14 +344,14 @@ def _keep_cascade_slots(cluster: Cluster, node: Node) -> Iterator[None]:
     upstream, slot = cascades.read_upstream(cluster, node)
     downstream_slots = cascades.list_downstream_slots(cluster, node) if upstream else {}
     yield
-    with node.own_session() as session:
+    with node._own_session() as session:
         for name in downstream_slots.keys() - divergence.read_diverged_nodes(cluster):
             sql.create_slot(session, downstream_slots[name])
         if upstream is None or not slot or (upstream, slot) == cascades.read_upstream(cluster, node, session):
             return
     with contextlib.suppress(ClusterError), contextlib.ExitStack() as stack:
         connection = (
-            stack.enter_context(upstream.own_session(connect_timeout=2)) if upstream.control.running() else None
+            stack.enter_context(upstream._own_session(connect_timeout=2)) if upstream.control.running() else None
         )
         cascades.drop_former_slot(upstream, connection, slot)
 
@@ -386,7 +386,7 @@ def _timeline_shows_divergence(old: Node, new: Node) -> bool:
     pg_rewind compares only timeline histories, not the WAL itself. So it misses a divergence if two promotions have
     chosen the same timeline ID.
     """
-    with new.own_session() as connection:
+    with new._own_session() as connection:
         new_history = timeline_history.read_server_history(connection)
         old_history = offline_state.read_timeline_history(old)
     return (
@@ -408,14 +408,14 @@ def _stop_cleanly(old: Node, control: SupportsOfflineFileAccess, deadline_s: flo
     standalone = "primary_conninfo = ''\nrecovery_target_timeline = 'current'\n"
     control.write_file("postgresql.auto.conf", standalone, append=True)
     old.control.start()
-    old.wait_ready(deadline_s)
+    old._wait_ready(deadline_s)
     old.control.stop("fast")
 
 
 def _rewind(new: Node, control: SupportsOfflineFileAccess) -> None:
     """Run pg_rewind against `new`. Raises ClusterError if it fails, which may leave the data unusable."""
     source = conninfo_to_dict(new.conninfo("admin"))
-    source["host"], source["port"] = new.replication_address
+    source["host"], source["port"] = new._replication_address
     password = str(source.pop("password"))
     control.run_program(
         "pg_rewind",
@@ -435,7 +435,7 @@ def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFile
     """Replace the data of `old` with a base backup of `new`, and return the method that was used."""
     old.control.stop("immediate")
     control.delete_data_directory()
-    with new.own_session() as connection:
+    with new._own_session() as connection:
         # Recreate the node's slot if it was invalidated. That can happen when the node requests WAL that the primary
         # has already removed, because the request moves the slot back to the removed WAL.
         sql.create_slot(connection, old.name)
@@ -443,7 +443,7 @@ def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFile
         if isinstance(control, SupportsBaseBackup) and (
             not control.has_program("pg_basebackup") or list_files_or_none(old.control)
         ):
-            control.take_base_backup(connection, old.build_replication_settings(new))
+            control.take_base_backup(connection, old._build_replication_settings(new))
             return "a copy"
     source = conninfo_to_dict(old.source(new))
     parameters = {name: value for name, value in source.items() if name not in ("password", "passfile", "dbname")}
@@ -470,24 +470,24 @@ def _start_as_replica(
     ClusterError if the node can never follow `new`, or WaitTimeout if it takes too long.
     """
     control.write_file("standby.signal", "")
-    settings = old.build_replication_settings(new) | {"recovery_target_timeline": "latest"}
+    settings = old._build_replication_settings(new) | {"recovery_target_timeline": "latest"}
     lines = [f"{name} = '{value.replace(chr(39), chr(39) * 2)}'\n" for name, value in settings.items()]
     control.write_file("postgresql.auto.conf", "".join(lines), append=True)
     old.control.start()
-    old.wait_ready(deadline_s)
+    old._wait_ready(deadline_s)
     on_consistent()
-    with old.own_session() as connection, new.own_session() as source:
+    with old._own_session() as connection, new._own_session() as source:
         too_low = replay_blockers.find_settings_lower_than_primary(source, connection)
     # Settings such as max_connections must be at least the primary's. pg_rewind normally copies the primary's
     # configuration, but not if it has nothing to rewind.
     if too_low:
-        with old.own_session() as connection:
+        with old._own_session() as connection:
             sql.alter_system_and_reload(connection, {name: str(value) for name, value in too_low.items()})
         old.control.stop("fast")
         old.control.start()
-        old.wait_ready(deadline_s)
-    with old.own_session() as connection:
-        old.wait_following(new, connection, deadline_s)
+        old._wait_ready(deadline_s)
+    with old._own_session() as connection:
+        old._wait_following(new, connection, deadline_s)
         # Drop the slots that the node kept for its replicas when it was primary: they would retain WAL forever.
         for (slot,) in connection.execute("SELECT slot_name FROM pg_replication_slots WHERE NOT active").fetchall():
             sql.drop_slot(connection, slot)

@@ -58,7 +58,9 @@ def build_split_brain_error(cluster: Cluster, competing: list[CompetingPrimary])
         for p in competing
     )
     rejoins = [
-        cluster.make_remedy("rejoin", f"makes {primary.node} a replica and discards its own commits", node=primary.node)
+        cluster._make_remedy(
+            "rejoin", f"makes {primary.node} a replica and discards its own commits", node=primary.node
+        )
         for primary in competing
     ]
     return ClusterError(
@@ -71,7 +73,7 @@ def build_split_brain_error(cluster: Cluster, competing: list[CompetingPrimary])
 
 def _read_timeline_history_and_wal_end(node: Node) -> tuple[TimelineHistory, int]:
     """Return a primary's timeline history, and an LSN up to which all commits so far are in its WAL files."""
-    with node.own_session() as connection:
+    with node._own_session() as connection:
         ((inserted,),) = connection.execute("SELECT pg_current_wal_insert_lsn()::text")
         target = wal.find_last_record_end(parse_lsn(inserted))
         # Ignore a timeout: all commits are on disk by then, and only later WAL records can still be in the buffers.

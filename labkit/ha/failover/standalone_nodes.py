@@ -24,8 +24,8 @@ def reload_nodes(cluster: Cluster) -> None:
     A replica that a failover does not know of would be neither compared nor fenced, and may be a primary already.
     """
     first = cluster.nodes[0]
-    is_view = first.cluster_nodes is not cluster.nodes
-    if is_view or not isinstance(cluster.network, OnDemandRelays):
+    is_view = first._cluster_nodes is not cluster.nodes
+    if is_view or not isinstance(cluster._network, OnDemandRelays):
         return
     recorded = state.read_cluster_state(paths.clusters_folder(), cluster.name)
     if recorded and recorded.servers == get_embedded_server(first).state.folder.parent:
@@ -56,7 +56,7 @@ def warn_about_subscriptions(cluster: Cluster, old: Node, new: Node) -> None:
 def _list_subscriptions_to(publisher: Node, node: Node) -> list[str]:
     with (
         contextlib.suppress(ClusterError, psycopg.Error),
-        node.own_session(connect_timeout=2) as session,
+        node._own_session(connect_timeout=2) as session,
         enforce_timeout(STATEMENT_TIMEOUT_S, {node.name: session}),
     ):
         rows = session.execute("SELECT subname, subconninfo FROM pg_subscription ORDER BY 1").fetchall()

@@ -20,7 +20,6 @@ from typing import NoReturn
 import psycopg
 
 from labkit._internal import progress
-from labkit._internal.listed_members import UserFacing
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import disconnection, promotion, replay_blockers, sql, sync_replication
@@ -90,7 +89,7 @@ class Refused(ClusterError):
         super().__init__("nothing was promoted: " + "; ".join(reasons), remedy=suggestions)
 
 
-class FailoverSteps(UserFacing):
+class FailoverSteps:
     """One failover: each method is a step, and `run` executes them all in order. Call `close` afterwards.
 
     `old` is the primary that failed. It defaults to the old primary of an interrupted failover, or else to the only
@@ -120,12 +119,12 @@ class FailoverSteps(UserFacing):
     ) -> None:
         standalone_nodes.reload_nodes(cluster)
         old = cluster.node(old) if isinstance(old, str) else old
-        cluster.check_may_be_changed(Operation.FAILOVER)
+        cluster._check_may_be_changed(Operation.FAILOVER)
         self.policy = policy or Policy()
         standalone_nodes.check_is_member(cluster, old.name if old else None, "it was not the primary")
         standalone_nodes.check_is_member(cluster, self.policy.to, "it cannot be promoted")
         self._full_cluster, self._is_quiet = cluster, quiet
-        cluster = cluster.without_standalone_nodes()
+        cluster = cluster._without_standalone_nodes()
         if not self.policy.fences:
             cluster = hide_partitioned_nodes(cluster)
             old = cluster.node(old.name) if old else None
@@ -291,7 +290,7 @@ class FailoverSteps(UserFacing):
                 [s for s in self._survivors if s.name not in crashed], new
             )
             for name, crash in crashed.items():
-                rejoin = self.cluster.make_remedy("rejoin", "brings it back", node=name)
+                rejoin = self.cluster._make_remedy("rejoin", "brings it back", node=name)
                 self.left_behind[name] = ClusterError(crash.reason, node=name, remedy=[*crash.remedies, rejoin])
             details |= {"node": new.name, "left_behind": self._followers.describe_excluded_replicas()}
         self._frozen_nodes.close()  # the remaining steps use only the nodes that responded before the promotion
@@ -394,7 +393,7 @@ class FailoverSteps(UserFacing):
             unresponsive = [name for name, role in self.cluster.roles().items() if role is None]
             reason = "the node is running as primary again: the failover is aborted"
             reason += "".join(f"; {name} does not respond" for name in unresponsive)
-            rejoins = [self.cluster.make_remedy("rejoin", "brings it back", node=name) for name in unresponsive]
+            rejoins = [self.cluster._make_remedy("rejoin", "brings it back", node=name) for name in unresponsive]
             raise ClusterError(reason, node=self.old.name, remedy=rejoins)
         for step in failover_steps.FAILOVER:
             if step is not failover_steps.ROUTE:
@@ -569,7 +568,7 @@ class FailoverSteps(UserFacing):
             reason = FailoverSafetyRule.ELIGIBILITY.format_refusal(f"{earlier_choice} no longer has the most WAL")
             self._undo_and_refuse([reason], overridable=False, remedies=[make_text_remedy("run the failover again")])
         if decision.refusals and not self.policy.accept_data_loss:
-            restart = self.cluster.make_remedy("up", f"starts {self.old.name} again, which has all commits")
+            restart = self.cluster._make_remedy("up", f"starts {self.old.name} again, which has all commits")
             self._undo_and_refuse(list(decision.refusals), overridable=True, remedies=[restart, *decision.remedies])
         return decision
 

@@ -30,7 +30,7 @@ def connect_to_responsive_nodes(nodes: Sequence[Node], sessions: Sessions) -> No
         if node.name not in sessions or not sql.is_responsive(sessions[node.name]):
             sessions.pop(node.name, None)
             with contextlib.suppress(ClusterError):
-                sessions[node.name] = node.own_connection(connect_timeout=2)
+                sessions[node.name] = node._own_connection(connect_timeout=2)
 
 
 def wait_for_pending_promotion(node: Node, sessions: Sessions) -> None:

@@ -35,7 +35,7 @@ def switch_over(cluster: Cluster, old: Node, to: str, deadline_s: float, log: Lo
     needed as one of those replicas, commits block until the caller has rejoined it. If there are too few replicas even
     with `old`, synchronous_standby_names is lowered, with a warning. Raises Refused, ClusterError, WaitTimeout.
     """
-    for replica in filter(disconnection.is_disconnected, cluster.member_nodes):
+    for replica in filter(disconnection.is_disconnected, cluster._member_nodes):
         replica.reconnect(deadline_s)  # or the shutdown would not send it the remaining WAL
     old.control.stop("fast")
     policy = Policy(priorities=build_successor_priorities(cluster, to), deadline_s=deadline_s, old_returns=True)

@@ -43,7 +43,7 @@ def read_old_primary_rows(old: Node, deadline_s: float = 60.0) -> tuple[Int64Arr
         # If the node is partitioned, reconnect it to the network. That is safe: a fenced node starts as a replica.
         old.control.rejoin_network()
     try:
-        old.wait_ready(deadline_s)
+        old._wait_ready(deadline_s)
         with old.session() as connection:
             if sql.read_role(connection) == "primary":
                 raise ClusterError("the node restarted as a primary: it was not fenced", node=old.name)

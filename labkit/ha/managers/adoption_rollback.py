@@ -57,11 +57,11 @@ def restore_cluster(name: str, manager: str) -> None:
     # The primary may have a standby.signal file, because Patroni starts it as a standby and then promotes it.
     get_embedded_server(primary).remove_file("standby.signal")
     primary.control.start()
-    primary.wait_ready(READY_DEADLINE_S)
+    primary._wait_ready(READY_DEADLINE_S)
     names = {node.name for node in cluster.nodes}
     primary_changed = not _read_saved_node_state(primary, manager).get("primary", True)
-    for other in cluster.without(primary.name).nodes:
-        with primary.own_session() as connection:
+    for other in cluster._without(primary.name).nodes:
+        with primary._own_session() as connection:
             sql.create_slot(connection, other.name)  # the HA manager had replaced labkit's slots with its own
         _drop_slots(
             other, names if primary_changed else names - set(_read_saved_node_state(other, manager).get("slots", names))
@@ -105,8 +105,8 @@ def _drop_slots(stopped: Node, names: set[str]) -> None:
 def _repoint_stopped_replica(replica: Node, primary: Node) -> None:
     """Start a stopped replica, point it at a new primary, and stop it again."""
     replica.control.start()
-    replica.wait_ready(READY_DEADLINE_S)
-    replica.configure(replica.build_replication_settings(primary))
+    replica._wait_ready(READY_DEADLINE_S)
+    replica.configure(replica._build_replication_settings(primary))
     replica.control.stop()
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -80,7 +80,7 @@ being measured.
 """
 
 
-class ManagedCluster(Cluster):
+class ManagedCluster(Cluster, ABC):
     """A cluster under an HA manager. Its nodes can be queried and load-tested like those of any other cluster.
 
     Attributes:
@@ -112,14 +112,14 @@ class ManagedCluster(Cluster):
             node._has_ha_manager = True
         if links is not None:
             for node in self.nodes:
-                node.peer = links.peer_address(node.name)
+                node._peer = links.peer_address(node.name)
 
     @property
     def title(self) -> str:
         """The manager's display name."""
         return MANAGER_DECLARATIONS[self.manager].title
 
-    def check_may_be_changed(self, verb: Operation) -> None:
+    def _check_may_be_changed(self, verb: Operation) -> None:
         """Refuse a manual role change with ClusterError: if the manager promoted too, there would be two primaries."""
         raise self.build_role_change_error(verb)
 
@@ -127,13 +127,13 @@ class ManagedCluster(Cluster):
         """Build the error which explains that only the manager may change the roles of these servers."""
         return ClusterError(
             f"cluster {self.name} cannot be {verb} by hand: its primary is chosen by {self.title}",
-            remedy=self.make_remedy("switchover", "makes another node primary"),
+            remedy=self._make_remedy("switchover", "makes another node primary"),
         )
 
-    def make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
+    def _make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
         if verb == "failover":
             return make_text_remedy(f"wait until {self.title} promotes a replica")
-        return super().make_remedy(verb, effect, **arguments)
+        return super()._make_remedy(verb, effect, **arguments)
 
     @abstractmethod
     def members(self) -> list[ClusterMember]:
@@ -320,7 +320,7 @@ class ManagedCluster(Cluster):
 
 def query_streaming_replicas(primary: Node) -> set[str]:
     """Return the application_name of each streaming replica in pg_stat_replication. Raises ClusterError."""
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         return {
             row["application_name"] for row in sql.read_pg_stat_replication(connection) if row["state"] == "streaming"
         }

@@ -54,7 +54,7 @@ _PASS_VALUES = make_text_remedy(
 def _watch_activity(stack: Cluster) -> Iterator[Callable[[], list[str]]]:
     """Yield a function that lists the active statements of other clients, on all running nodes."""
     with contextlib.ExitStack() as sessions:
-        connections = [sessions.enter_context(node.own_session()) for node in (stack.primary(), *stack.replicas())]
+        connections = [sessions.enter_context(node._own_session()) for node in (stack.primary(), *stack.replicas())]
         yield lambda: [query for connection in connections for (query,) in connection.execute(_ACTIVE)]
 
 
@@ -77,7 +77,7 @@ def wait_for_idle_nodes(stack: Cluster, deadline_s: float) -> None:
 def end_pooled_sessions(stack: Cluster, request: ApiRequest) -> None:
     """End the idle sessions of each client, by role, address and application_name, that is busy during a request."""
     with contextlib.ExitStack() as sessions:
-        connections = [sessions.enter_context(node.own_session()) for node in (stack.primary(), *stack.replicas())]
+        connections = [sessions.enter_context(node._own_session()) for node in (stack.primary(), *stack.replicas())]
         starts = [sql.fetch_row(connection, "SELECT clock_timestamp()") for connection in connections]
         run_probe(request, _POOL_USERS, _POOL_S)
         wait_for_idle_nodes(stack, _STATEMENT_TIMEOUT_S)
@@ -105,7 +105,7 @@ def observe_statement(stack: Cluster, request: ApiRequest, table: str) -> str:
 
 
 def _check_is_complete(node: Node, statement: str) -> None:
-    with node.own_session() as connection:
+    with node._own_session() as connection:
         (limit,) = sql.fetch_row(connection, _MAX_BYTES)
     if len(statement.encode()) > limit - 4:  # The cut never splits a character, which may have four bytes.
         remedy = make_text_remedy("raise track_activity_query_size, and restart PostgreSQL")

@@ -71,7 +71,7 @@ def _open_sessions(stack: Cluster) -> Iterator[_Sessions]:
     nodes = {"primary": [stack.primary()], "replicas": stack.replicas()}
     with contextlib.ExitStack() as sessions:
         groups = {name: [sessions.enter_context(node.session()) for node in nodes[name]] for name in nodes}
-        for name, connection in stack.connect_to_separate_servers() if isinstance(stack, ComposeCluster) else ():
+        for name, connection in stack._connect_to_separate_servers() if isinstance(stack, ComposeCluster) else ():
             groups[f"separate server {name}"] = [sessions.enter_context(connection)]
         tables = sql.fetch_row(groups["primary"][0], _TABLES)
         yield {name: [partial(sql.fetch_row, each, _COUNTERS, tables) for each in groups[name]] for name in groups}

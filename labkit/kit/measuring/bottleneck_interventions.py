@@ -112,7 +112,7 @@ def _find_measured_blocks(reads: PreparedLoad, planned: ScheduledBlock[ServingNo
     If some of them also have the same number of users, return only those.
     """
     cell, users = planned.cell, _count_users(planned.arrivals)
-    blocks = [block for block in reads.run.blocks_of(LoadBlock) if block.counts_in_results]
+    blocks = [block for block in reads.run._blocks_of(LoadBlock) if block.counts_in_results]
     matching = [block for block in blocks if (block.workload, block.arm) == (cell.workload, cell.arm)]
     return [block for block in matching if block.vus == users] or matching
 

@@ -34,7 +34,7 @@ class ConcurrentLoadTracker:
     """A context manager that stores in a run which loads of other runs overlapped its measurement."""
 
     def __init__(self, run: Run, nodes: Sequence[Node]) -> None:
-        self._run, self._servers = run, {node.identity for node in nodes}
+        self._run, self._servers = run, {node._identity for node in nodes}
         self._periods: list[_LoadPeriod] = []
         self._periods_of_others: list[list[_LoadPeriod]] = []
 

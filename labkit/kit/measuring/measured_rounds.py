@@ -108,4 +108,4 @@ def _is_any_block_disturbed(load: PreparedLoad, numbers: Iterable[int]) -> bool:
 
 def _get_blocks_by_number(load: PreparedLoad, numbers: Iterable[int]) -> list[LoadBlock]:
     wanted = set(numbers)
-    return [block for block in load.run.blocks_of(LoadBlock) if block.block in wanted]
+    return [block for block in load.run._blocks_of(LoadBlock) if block.block in wanted]

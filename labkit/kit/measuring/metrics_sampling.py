@@ -137,7 +137,7 @@ def _record_setting_changes(run: Run, cluster: Cluster, sampler: Sampler) -> Ite
 
 def read_network_delay_setting(cluster: Cluster, node: str) -> dict[str, str]:
     """Return a node's delay from `Cluster.delay` in the form of a setting."""
-    return {NETWORK_DELAY: format_network_delay(read_delays_ms(cluster.network).get(node, 0))}
+    return {NETWORK_DELAY: format_network_delay(read_delays_ms(cluster._network).get(node, 0))}
 
 
 @contextlib.contextmanager
@@ -201,7 +201,7 @@ def record_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None
 @reuse_connections()
 def _read_replication_status(cluster: Cluster) -> list[ReplicationStatRow]:
     with contextlib.suppress(ClusterError):  # a load test may run while the primary is down
-        return [ReplicationStatRow(**row) for row in cluster.read_pg_stat_replication()]
+        return [ReplicationStatRow(**row) for row in cluster._read_pg_stat_replication()]
     return []
 
 

@@ -236,7 +236,7 @@ def start_measurement(
 def _record_replay_pauses(run: Run, cluster: Cluster, serving: Mapping[Arm, ServingNodes]) -> None:
     """Record and log each newly found replica that serves the load while its WAL replay is paused."""
     unchecked = [node for name, node in _index_nodes(serving).items() if name not in run.record.replay_pauses]
-    for name, cause in cluster.find_paused_replicas(unchecked).items():
+    for name, cause in cluster._find_paused_replicas(unchecked).items():
         run.update(replay_pauses=run.record.replay_pauses | {name: cause.reason})
         log.warning("%s: reads may be stale. %s", run.id, cause)
 

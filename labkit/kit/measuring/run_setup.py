@@ -159,7 +159,7 @@ def run_on_cluster_without_sigterm_handler(
                 cluster_for_run.lease_cluster(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand)
             )
         if not by_hand:  # Experiments measure physical replication only.
-            cluster = cluster.without_standalone_nodes()
+            cluster = cluster._without_standalone_nodes()
         log_position = read_log_position(cluster)
         try:
             _record_cluster(run, p, cluster)
@@ -318,7 +318,7 @@ def _record_cluster(run: Run, p: ServerParameters, cluster: Cluster) -> None:
 def _mention_stopped_nodes(error: LabkitError, run: Run, cluster: Cluster) -> None:
     """Add a note to `error` for each node that has stopped: "connection refused" alone suggests a wrong address."""
     with contextlib.suppress(LabkitError):
-        for node in cluster.member_nodes if run.record.nodes else ():
+        for node in cluster._member_nodes if run.record.nodes else ():
             if not node.control.running():
                 where = f"{node.name} ({node.host}:{node.port})"
                 error.add_note(f"{where} responded at the start of the run, but is now down or unreachable.")
@@ -361,7 +361,7 @@ def save_logs(
                 text = f"{text}\n{exit_cause}"
         # Skip the rest of an entry whose start is missing: it may hold a password that is not recognizable.
         text = redact_passwords(omit_values_from_log(re.sub(r"\A(?:\t.*\n?)+", "", text)))
-        run.save_log(f"{of}{name}", mask(node_log.mask_node_secrets(nodes.get(name), [text])[0]))
+        run._save_log(f"{of}{name}", mask(node_log.mask_node_secrets(nodes.get(name), [text])[0]))
 
 
 def _find_log_files(cluster: Cluster) -> dict[str, Path]:
@@ -391,7 +391,7 @@ def _check_direct_standbys(cluster: Cluster) -> None:
         remedy = make_text_remedy(f"`cluster.node({name!r}).repoint(cluster.primary())` ends the cascade")
         reason = f"it streams from {upstream.name}, and this experiment needs every replica to stream from the primary"
         raise Declined(reason, node=name, remedy=remedy)
-    for name, cause in cluster.find_paused_or_delayed_replicas(replicas).items():
+    for name, cause in cluster._find_paused_or_delayed_replicas(replicas).items():
         remedy = make_text_remedy("choose another cluster with the parameter `cluster`")
         reason = f"{cause.reason}, and this experiment needs every replica to keep up"
         raise Declined(reason, node=name, remedy=[*cause.remedies, remedy])
@@ -400,7 +400,7 @@ def _check_direct_standbys(cluster: Cluster) -> None:
 @contextlib.contextmanager
 def preserve_sync_replication(cluster: Cluster) -> Iterator[None]:
     """Restore synchronous_standby_names and synchronous_commit on exit, also after an error or an interrupt."""
-    with cluster.primary().own_session() as connection:
+    with cluster.primary()._own_session() as connection:
         original = sync_replication.read_sync_setting(connection)
     try:
         yield

@@ -45,7 +45,7 @@ def add_scram_keys(conninfo: str, node: Node) -> str:
 
 def _read_verifier(node: Node, role: str) -> str:
     """Return a role's pg_authid.rolpassword; empty if it has none, or if the node is down."""
-    with contextlib.suppress(ClusterError), node.own_session() as connection:
+    with contextlib.suppress(ClusterError), node._own_session() as connection:
         if row := connection.execute("SELECT rolpassword FROM pg_authid WHERE rolname = %s", [role]).fetchone():
             return row[0] or ""
     return ""

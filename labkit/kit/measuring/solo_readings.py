@@ -88,7 +88,7 @@ class SoloReader:
 
     def _wait_for_backends_to_exit(self, node: Node) -> None:
         """Wait until pg_stat_activity shows no backend of any arm. Raises WaitTimeout and ClusterError."""
-        load_name = conninfo_to_dict(node.own_conninfo("app")).get("application_name")
+        load_name = conninfo_to_dict(node._own_conninfo("app")).get("application_name")
 
         def have_exited() -> bool:
             return {pid for pid, name in _list_clients(node).items() if name == load_name} <= self._earlier_pids[node]
@@ -107,7 +107,7 @@ class SoloReader:
 
 def _list_clients(node: Node) -> dict[int, str]:
     """Return the application_name of each client backend that the sampler counts, by pid. Raises ClusterError."""
-    with node.own_session(application_name=APPLICATION_NAME, connect_timeout=_READ_DEADLINE_S) as connection:
+    with node._own_session(application_name=APPLICATION_NAME, connect_timeout=_READ_DEADLINE_S) as connection:
         return dict(connection.execute(_CLIENTS_QUERY, [APPLICATION_NAME]).fetchall())
 
 

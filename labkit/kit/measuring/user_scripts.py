@@ -353,6 +353,6 @@ def create_tables(setup: str, cluster: Cluster, required: Collection[str] = ()) 
         owned = PROVIDER_DECLARATIONS[cluster.provider].owns_servers
         run_setup(read_setup_file(setup), primary, owned=owned, embedded=cluster.provider == "embedded")
         if owned:
-            cluster.wait_for_undelayed_replicas(_CATCHUP_TIMEOUT_S, required)
+            cluster._wait_for_undelayed_replicas(_CATCHUP_TIMEOUT_S, required)
             mark_pages_all_visible(primary)
-    cluster.wait_for_undelayed_replicas(_CATCHUP_TIMEOUT_S, required)
+    cluster._wait_for_undelayed_replicas(_CATCHUP_TIMEOUT_S, required)

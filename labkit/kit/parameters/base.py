@@ -34,7 +34,6 @@ from labkit._internal.secret_masking import mask_secrets
 from labkit.errors import BadInput, RunError
 from labkit.kit.parameters import notebook_parameters, sensitive_parameters
 from labkit.kit.parameters.parameter_types import TextConversion, join_list
-from labkit.results.schema.base import ModelType
 
 _TYPE_NAMES: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a string"}
 AUTO = "auto"
@@ -60,7 +59,7 @@ def param_with_new_default(other: type[Parameters], name: str, default: Any, *, 
     return param(default, field.description or "", low=minimum if low is None else low, high=maximum)
 
 
-class Parameters(BaseModel, metaclass=ModelType):
+class Parameters(BaseModel):
     """Base of every experiment's parameters; subclasses declare fields with `param`.
 
     Every way of creating an instance validates names, types, ranges and combinations, and raises BadInput listing every

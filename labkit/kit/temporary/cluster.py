@@ -53,7 +53,7 @@ class TemporaryNode(Node):
 
     def __init__(self, node: Node, peer: tuple[str, int]) -> None:
         super().__init__(
-            node.name, node.host, node.port, node.control, node._passwords, node._options, peer, node.passfile
+            node.name, node.host, node.port, node.control, node._passwords, node._options, peer, node._passfile
         )
 
     def url_for(self, user: User) -> Url:
@@ -62,7 +62,7 @@ class TemporaryNode(Node):
         The server's own port would be unsafe: while the server is down, another user could listen there and collect
         passwords. The relay keeps its port all the time.
         """
-        host, port = self.peer
+        host, port = self._peer
         return Url.from_libpq_keywords(conninfo_to_dict(super().url_for(user)) | {"host": host, "port": port})
 
     def _inject(self, fault: str) -> None:
@@ -109,7 +109,7 @@ class TemporaryCluster(Cluster):
         return f"TemporaryCluster({self.name!r}, {self.nodes!r})"
 
     @property
-    def relays(self) -> control.Relays:
+    def _relays(self) -> control.Relays:
         """Return the TCP relays that carry the traffic between the nodes."""
         return self._links
 
@@ -129,7 +129,7 @@ class TemporaryCluster(Cluster):
             super().wait_for_catchup(deadline_s)
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
-        if reason := explain_why_not_following_primary(node, self.without(self.primary().name).nodes):
+        if reason := explain_why_not_following_primary(node, self._without(self.primary().name).nodes):
             # The node does not follow the primary directly, but may get its WAL through another replica. So check
             # whether its replay reaches the LSN `target`. Do not rely on pg_stat_wal_receiver, because a replica is
             # slow to notice that its WAL sender is gone.
@@ -153,7 +153,7 @@ class TemporaryCluster(Cluster):
                 get_embedded_server(node).add_hba_lines(HBA_ANY_ROLE)
                 self._links.add_server(name, node.port)
                 self.nodes[self.nodes.index(node)] = node = TemporaryNode(node, self._links.peer_address(name))
-                node.cluster_nodes = self.nodes
+                node._cluster_nodes = self.nodes
             if initdb:
                 give_database_to_app(super().add_node(name, initdb=True))
             return node
@@ -177,10 +177,10 @@ class TemporaryCluster(Cluster):
         check_all_reachable(self, "no snapshot can be taken")
         following = [primary]
         for upstream in following:  # the list grows by each node's replicas
-            with upstream.own_session() as connection:
+            with upstream._own_session() as connection:
                 names = sql.list_streaming_replicas(connection, 0)
             following += [node for node in self.replicas() if node.name in names and node not in following]
-        for node in self.member_nodes:
+        for node in self._member_nodes:
             if node not in following:
                 reason = f"the node does not follow {primary.name}, so no snapshot can be taken"
                 raise ClusterError(reason, node=node.name, remedy=build_rejoin_remedy(self, node))
@@ -216,7 +216,7 @@ class TemporaryCluster(Cluster):
 
     # --- helpers ----------------------------------------------------------------------------------------------------
 
-    def make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
+    def _make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
         """Build an error's hint that suggests a Python call, because the CLI refuses to act on a test's cluster."""
         call = _PYTHON_CALLS.get(verb, "cluster.reset()").format(node=repr(arguments.get("node")))
         return make_text_remedy(f"`{call}` {effect}".strip())
@@ -242,7 +242,7 @@ class TemporaryCluster(Cluster):
 def give_database_to_app(node: Node) -> None:
     """Make the `app` role own its database on a writable node, and let every role use that database."""
     app = Identifier(ROLE_NAMES["app"])
-    with node.own_session() as connection:
+    with node._own_session() as connection:
         connection.execute("SET synchronous_commit = local")
         connection.execute(SQL("ALTER ROLE {} CREATEDB").format(app))
         connection.execute(SQL("ALTER DATABASE {} OWNER TO {}").format(Identifier(DATABASE), app))
@@ -291,7 +291,7 @@ def _restore_node_list(cluster: Cluster, nodes: Sequence[Node]) -> None:
 
 def _start_servers(cluster: Cluster, running: Sequence[Node]) -> None:
     """Start all members, wait until the replicas stream, and start the standalone nodes that are in `running`."""
-    startup_checks.start_all_nodes(cluster.without_standalone_nodes(), READY_DEADLINE_S)
+    startup_checks.start_all_nodes(cluster._without_standalone_nodes(), READY_DEADLINE_S)
     cluster.wait_streaming(READY_DEADLINE_S)
     for node in running:
         if node.is_standalone:

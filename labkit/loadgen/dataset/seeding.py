@@ -137,7 +137,7 @@ def _seed_primary(
     check_replaceable(connection, "users")
     if is_seeded and users_table.has_all_rows(connection, spec):
         if not _have_replicas_caught_up(cluster, connection):
-            cluster.wait_for_undelayed_replicas(CATCHUP_DEADLINE_S, required)
+            cluster._wait_for_undelayed_replicas(CATCHUP_DEADLINE_S, required)
         return SeedingStats(spec=recorded_spec, already_there=True, **_read_relation_sizes(connection))
     check_disk_space(cluster, spec)
     stopwatch = _Stopwatch()
@@ -165,7 +165,7 @@ def _seed_primary(
         connection.execute("CHECKPOINT")
         checkpoint_s = stopwatch.lap()
         bar.update(2)
-        cluster.wait_for_undelayed_replicas(CATCHUP_DEADLINE_S, required)
+        cluster._wait_for_undelayed_replicas(CATCHUP_DEADLINE_S, required)
         bar.update(3)
     return SeedingStats(
         spec=recorded_spec,
@@ -382,9 +382,9 @@ def _parse_fingerprint(fingerprint: str) -> DatasetSpec | None:
 
 def _have_replicas_caught_up(cluster: Cluster, connection: psycopg.Connection[Any]) -> bool:
     """Return whether the primary reports zero replay lag for all replicas. This is cheaper than polling each node."""
-    rows = replica_lag.match_replication_rows(cluster.member_nodes, sql.read_pg_stat_replication(connection))
+    rows = replica_lag.match_replication_rows(cluster._member_nodes, sql.read_pg_stat_replication(connection))
     lags = [row["replay_lag_bytes"] for row in rows.values() if replica_lag.is_following(row)]
-    return lags == [0] * (len(cluster.member_nodes) - 1)
+    return lags == [0] * (len(cluster._member_nodes) - 1)
 
 
 def _read_relation_sizes(connection: psycopg.Connection[Any]) -> dict[str, int]:
@@ -399,7 +399,7 @@ def check_disk_space(cluster: Cluster, spec: DatasetSpec) -> None:
     """
     wal_bytes = min(spec.users * _BYTES_PER_USER, _RETAINED_WAL_BYTES)
     nodes_by_device: dict[int, list[tuple[str, Path]]] = {}
-    for node in cluster.member_nodes:
+    for node in cluster._member_nodes:
         if isinstance(node.control, _HasLocalDataDirectory):
             directory = node.control.data_directory
             nodes_by_device.setdefault(directory.stat().st_dev, []).append((node.name, directory))

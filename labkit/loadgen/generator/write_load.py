@@ -120,13 +120,13 @@ def start_writers(
     if isinstance(writers, MultiHostClientSpec):
         clients, writers = writers, writers.connections
         targets = tuple(
-            Target(node.name, node.own_conninfo("app", options=SHOW_WARNINGS_OPTION), 0) for node in cluster.nodes
+            Target(node.name, node._own_conninfo("app", options=SHOW_WARNINGS_OPTION), 0) for node in cluster.nodes
         )
         targets += (UNKNOWN_SERVER,) if clients.balancer_conninfo else ()
     else:
         serving, route_file = cluster.primary().name, layout.writer_target_file_path(run.path, block)
         nodes = [node for node in cluster.nodes if node.control.running()]
-        targets = tuple(Target(node.name, node.own_conninfo("app"), writers) for node in nodes)
+        targets = tuple(Target(node.name, node._own_conninfo("app"), writers) for node in nodes)
         route_file.parent.mkdir(exist_ok=True)
         target_selection.write_route_file(route_file, serving)
     spec = build_block_spec(run, block, workload, targets, ClosedLoop(writers, think_s), duration_s, timeout_s, seed)

@@ -46,7 +46,7 @@ class ServingNodes:
 
     def build_conninfo(self, node: Node) -> str:
         """Return the connection string that the load uses for `node`."""
-        return node.own_conninfo("app", **({"options": self.settings} if self.settings else {}))
+        return node._own_conninfo("app", **({"options": self.settings} if self.settings else {}))
 
     def apply_routing(self, load: LoadSpec) -> LoadSpec:
         return replace(load, policy=self.policy)
@@ -77,7 +77,7 @@ def select_nodes_for_arm(arm: Arm, cluster: Cluster) -> list[Node]:
     replicas = cluster.replicas() if arm.replicas or arm.more_connections else []
     if not replicas and arm.min_replicas:
         cluster.primary()  # This call raises a more accurate error if no server responds at all.
-        remedy = cluster.make_remedy("up", "adds them", replicas=arm.min_replicas)
+        remedy = cluster._make_remedy("up", "adds them", replicas=arm.min_replicas)
         raise BadInput(f"arm {arm}: cluster {cluster.name} has no replica", remedy=remedy)
     if len(replicas) < arm.min_replicas:
         raise BadInput(

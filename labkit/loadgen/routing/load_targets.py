@@ -37,7 +37,7 @@ class PerConnectionRouting:
 
     @property
     def targets(self) -> tuple[Target, ...]:
-        return tuple(Target(node.name, node.own_conninfo("app"), 0) for node in self.nodes)
+        return tuple(Target(node.name, node._own_conninfo("app"), 0) for node in self.nodes)
 
     def apply_routing(self, load: LoadSpec) -> LoadSpec:
         return replace(load, clients=self.clients)

@@ -53,7 +53,7 @@ def watch_replicas(
     names, stop_event = [node.name for node in replicas], threading.Event()
     path.parent.mkdir(parents=True, exist_ok=True)
     target_selection.write_route_file(path, *names)
-    poller = NodePoller({node.name: node.own_conninfo("app", application_name="labkit-watch") for node in nodes})
+    poller = NodePoller({node.name: node._own_conninfo("app", application_name="labkit-watch") for node in nodes})
 
     def keep_route_file_updated() -> None:
         current = names

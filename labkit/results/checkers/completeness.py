@@ -32,7 +32,7 @@ def find_missing_or_damaged_data(run: Run) -> list[str]:
         names = ", ".join(part.relative_to(run.path).as_posix() for part in unfinished)
         messages.append(f"the files of an unfinished block are not listed in run.json, and are not read: {names}")
     damaged = [error.reason for error in run.find_damaged_files()]
-    if run.is_last_event_truncated and not any(layout.EVENTS in reason for reason in damaged):
+    if run._is_last_event_truncated and not any(layout.EVENTS in reason for reason in damaged):
         messages.append("events.jsonl ends in the middle of a line: its last event is lost")
     return messages + damaged
 

@@ -3,24 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict
 
-from labkit._internal.listed_members import OmitsUnlistedMembers
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.errors import BadInput
-
-if TYPE_CHECKING:
-    # Type checkers check a model's keyword arguments only if it has pydantic's own metaclass.
-    from pydantic._internal._model_construction import ModelMetaclass
-
-    ModelType = ModelMetaclass
-else:
-
-    class ModelType(OmitsUnlistedMembers, type(BaseModel)):
-        """The metaclass of the pydantic models that users work with."""
-
 
 SCHEMA_VERSION = 2
 """The newest format version of a run's files. Increase it if a change makes new files unreadable to older versions."""
@@ -86,7 +74,7 @@ CANNOT_CONNECT = "08001"  # libpq's code for a failure to connect
 CONNECTION_LOST = "08006"
 
 
-class StoredModel(BaseModel, Mapping[str, Any], metaclass=ModelType):
+class StoredModel(BaseModel, Mapping[str, Any]):
     """An immutable piece of a run's stored data. It keeps unknown fields that a newer labkit has added.
 
     It also acts as a read-only dict of its JSON form, so `block["arm"]` and `pandas.DataFrame(run.blocks)` work.

@@ -85,7 +85,7 @@ def test_run_never_replaces_a_cluster_that_the_user_has_started() -> None:
     cluster = up_down.find_cluster("night")
     assert cluster is not None
     cluster.node("pg1").control.start()
-    cluster.node("pg1").wait_ready()
+    cluster.node("pg1")._wait_ready()
     assert rows(cluster.node("pg1")) == 3
 
     with pytest.raises(BadInput), run_setup.open_run_and_cluster(JOB.model_copy(update={"cluster": "other"})):

@@ -130,7 +130,7 @@ def test_replicas_with_the_same_application_name_have_no_lag_metric(owned: Clust
         node.configure({"primary_conninfo": f"{kept[name]} application_name=walreceiver"})
     try:
         labkit.clusters.cluster.wait_until(
-            lambda: [row["application_name"] for row in owned.read_pg_stat_replication()] == ["walreceiver"] * 2,
+            lambda: [row["application_name"] for row in owned._read_pg_stat_replication()] == ["walreceiver"] * 2,
             30,
             "the new names",
         )
@@ -387,7 +387,7 @@ def test_no_rejoin_is_advised_for_an_attached_replica_that_does_not_stream(
     with pg3.session() as connection:
         sql.alter_system_and_reload(connection, {"primary_conninfo": ""})
     try:
-        remedy = owned.find_non_replicating_nodes()["pg3"].remedy
+        remedy = owned._find_non_replicating_nodes()["pg3"].remedy
         assert (remedy.verb, remedy.arguments["node"]) == ("rejoin", "pg3"), "a replica that labkit owns needs a rejoin"
         shown = command("status").stdout
         assert "replica" in shown
@@ -397,7 +397,7 @@ def test_no_rejoin_is_advised_for_an_attached_replica_that_does_not_stream(
             AttachProvider().up(ClusterSpec(replicas=1))
     finally:
         with pg3.session() as connection:
-            pg3.repoint_without_waiting(owned.node("pg1"), connection)
+            pg3._repoint_without_waiting(owned.node("pg1"), connection)
         owned.wait_streaming(CATCHUP_S)
 
 

@@ -114,7 +114,7 @@ def test_service_selects_a_server_with_a_secret_file_and_an_unpublished_port(pro
     assert inspect(project, "billing")["State"]["Status"] == "exited"
     assert "database system is shut down" in node.control.log_tail()
     project.compose("up", "--detach", "--force-recreate", "--no-deps", "billing")
-    node.wait_ready(READY_S)
+    node._wait_ready(READY_S)
     assert node.host in str(inspect(project, "billing")["NetworkSettings"]["Networks"])
 
 
@@ -246,13 +246,13 @@ def test_load_records_usage_and_operations_across_a_restart_of_the_primary(
         assert stack.primary() is primary
         project.wait_for_replicas("db-master", 2)
     run = load.run
-    assert [event.what for event in run.events_of(UserOperation)] == [
+    assert [event.what for event in run._events_of(UserOperation)] == [
         *("kill postgres-exporter", "kill db-master", "start postgres-exporter"),
         "start db-master",
     ]
     kill_exporter, kill_primary, *_ = (effect for effect in list_operation_effects(run) if effect.stops_nodes)
     assert (kill_exporter.nodes, kill_primary.nodes) == ({"postgres-exporter"}, {"db-master"})
-    assert kill_primary.to_ns > run.events_of(UserOperation)[2].t_ns, "starting the exporter ends nothing"
+    assert kill_primary.to_ns > run._events_of(UserOperation)[2].t_ns, "starting the exporter ends nothing"
     samples = pd.read_parquet(run.path / "samples")
     measured = set(zip(samples.node, samples.metric, strict=True))
     metrics = ("cpu_seconds_total", "memory_bytes", "sent_bytes_total", "data_directory_bytes")

@@ -58,7 +58,7 @@ def test_python_values_interrupts_and_overriding_files(
 ) -> None:
     node = make_cluster(replicas=0).primary()
     before = read_state(node)
-    for owner, step in ((sql, "reload_configuration"), (node, "start"), (node, "wait_ready")):
+    for owner, step in ((sql, "reload_configuration"), (node, "start"), (node, "_wait_ready")):
         with monkeypatch.context() as patch:
 
             def interrupt(*_: object) -> None:
@@ -111,7 +111,7 @@ def test_replay_paused_by_configure_is_reported_with_its_cause(make_cluster: Mak
     with pytest.warns(UserWarning, match=f"pg2: .*{cause}"):
         primary.configure(higher, restart=True)
     with pytest.raises(WaitTimeout, match=cause):
-        cluster.wait_for_undelayed_replicas(3600, required=["pg2"])
+        cluster._wait_for_undelayed_replicas(3600, required=["pg2"])
     assert replica.sql("SELECT pg_get_wal_replay_pause_state()").iloc[0, 0] == "paused"
     status = read_cluster_status(cluster)
     assert cause in status["problem"]
@@ -122,7 +122,7 @@ def test_replay_paused_by_configure_is_reported_with_its_cause(make_cluster: Mak
     with warnings.catch_warnings(action="error"):
         replica.configure(higher, restart=True)
         cluster.wait_for_catchup(60)
-        assert cluster.find_paused_replicas() == {}
+        assert cluster._find_paused_replicas() == {}
         for node in cluster.nodes:  # Lowering works if the primary goes first.
             node.configure(dict.fromkeys(higher), restart=True)
     assert replica.settings(original) == original
@@ -143,7 +143,7 @@ def test_seed_skips_delayed_and_paused_replicas(own_cluster: Cluster, caplog: py
     labkit.seed(own_cluster, users=100)
     assert paused.sql("SELECT count(*) FROM users").iloc[0, 0] == 100
     with pytest.raises(WaitTimeout, match="recovery_min_apply_delay"):
-        own_cluster.wait_for_undelayed_replicas(600, required=["pg2"])
+        own_cluster._wait_for_undelayed_replicas(600, required=["pg2"])
 
     caplog.clear()
     with ThreadPoolExecutor() as pool:  # wait_for_catchup keeps waiting, because the user may remove the cause
@@ -155,12 +155,12 @@ def test_seed_skips_delayed_and_paused_replicas(own_cluster: Cluster, caplog: py
 
 def test_users_are_accepted_by_role_name_and_unknown_ones_are_refused(cluster: Cluster) -> None:
     node = cluster.primary()
-    for method in (node.conninfo, node.own_conninfo, node.url_for):
+    for method in (node.conninfo, node._own_conninfo, node.url_for):
         assert method("labkit_app") == method("app")
     assert conninfo_to_dict(node.conninfo("labkit_replication"))["user"] == "labkit_replication"
     with node.connect("labkit_app") as connection:
         assert connection.execute("SELECT current_user").fetchone() == ("labkit_app",)
-    for method in (node.conninfo, node.own_conninfo, node.url_for, node.connect):
+    for method in (node.conninfo, node._own_conninfo, node.url_for, node.connect):
         with pytest.raises(BadInput, match="app, admin, replication"):
             method("postgres")
 

@@ -80,7 +80,7 @@ def test_up_recovers_a_cluster_after_an_earlier_up_was_killed(
 ) -> None:
     interrupt_up(labkit, moment, signal.SIGKILL)
     made = make_cluster()
-    assert {row["application_name"]: row["state"] for row in made.read_pg_stat_replication()} == {
+    assert {row["application_name"]: row["state"] for row in made._read_pg_stat_replication()} == {
         "pg2": "streaming",
         "pg3": "streaming",
     }
@@ -135,7 +135,7 @@ def test_up_adds_the_replicas_that_a_killed_up_left_unfinished(
     assert [node.name for node in found.nodes] == ["pg1", "pg2"]
     assert control(found, "pg1").pid() == control(made, "pg1").pid()
     again = make_cluster(replicas=3)
-    assert [row["application_name"] for row in again.read_pg_stat_replication()] == ["pg2", "pg3", "pg4"]
+    assert [row["application_name"] for row in again._read_pg_stat_replication()] == ["pg2", "pg3", "pg4"]
 
 
 @pytest.mark.parametrize(
@@ -185,7 +185,7 @@ def test_kill_ends_the_process_tree_and_the_server_recovers_on_restart(make_clus
         server.kill()
 
     server.start()
-    node.wait_ready(30)
+    node._wait_ready(30)
     with node.connect() as connection:
         assert connection.execute("SELECT id FROM kept").fetchall() == [(1,)]
     made.wait_for_catchup(30)
@@ -207,7 +207,7 @@ def test_zombie_postmaster_counts_as_not_running(make_cluster: MakeCluster) -> N
     try:
         assert parent.stdout is not None
         assert parent.stdout.readline().strip() == "started"
-        made.node("pg1").wait_ready(30)
+        made.node("pg1")._wait_ready(30)
         pid = server.pid()
         assert pid is not None
         server.kill()

@@ -64,7 +64,7 @@ def test_isolated_node_is_unreachable_and_catches_up_after_reconnecting(containe
             connection.execute("CREATE TABLE meanwhile (id int)")
     finally:
         replica.control.rejoin_network()
-    replica.wait_ready(30)
+    replica._wait_ready(30)
     containers.wait_streaming(60)
     containers.wait_for_catchup(30)
     with replica.connect() as connection:
@@ -245,7 +245,7 @@ def test_log_tail_reports_an_out_of_memory_kill(containers: Cluster) -> None:
     finally:
         docker("update", "--memory", "2g", "--memory-swap", "2g", f"{NAME}-pg2")
         control.start()
-        containers.node("pg2").wait_ready(30)
+        containers.node("pg2")._wait_ready(30)
         containers.wait_streaming(30)
 
 
@@ -316,7 +316,7 @@ def test_down_removes_leftover_sidecars_but_not_unlabelled_containers(containers
         DockerProvider().down(NAME)
         assert left not in docker("ps", "--all", "--quiet", "--no-trunc")
         again = f'labkit.up("{NAME}", provider="docker")'
-        assert again in str(found.stopped_error), "without the provider it would make another cluster"
+        assert again in str(found._stopped_error), "without the provider it would make another cluster"
         with pytest.raises(ClusterError, match=re.escape(again)):
             found.primary()
         assert docker("inspect", "--format", "{{.State.Running}}", stranger) == "true"

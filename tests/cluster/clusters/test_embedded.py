@@ -118,7 +118,7 @@ def test_up_starts_stopped_nodes_and_adds_replicas_but_never_removes_any(make_cl
     first.node("pg2").control.stop()
     assert first.node("pg2").control.running() is False
     more = make_cluster(replicas=2)
-    assert [row["application_name"] for row in more.read_pg_stat_replication()] == ["pg2", "pg3"]
+    assert [row["application_name"] for row in more._read_pg_stat_replication()] == ["pg2", "pg3"]
     assert pids(more)[0] == pids(first)[0]
     with pytest.raises(ClusterError, match=r"2 replicas.*for 1.*labkit\.down\(.*purge=True\)"):
         make_cluster(replicas=1)
@@ -173,7 +173,7 @@ def test_up_refuses_to_start_a_second_node_with_primary_data(own_cluster: Cluste
         make_cluster()
     (remedy,) = refused.value.remedies
     assert (remedy.verb, remedy.arguments["node"]) == ("rejoin", "pg1")
-    assert own_cluster.find_non_replicating_nodes()["pg1"].remedy == remedy, "status says the same"
+    assert own_cluster._find_non_replicating_nodes()["pg1"].remedy == remedy, "status says the same"
     assert own_cluster.node("pg1").control.running() is False
 
 

@@ -119,7 +119,7 @@ def test_up_reports_a_replica_that_exits_for_lack_of_space(disk: Path) -> None:
         with contextlib.suppress(ClusterError):  # the server may exit before it responds
             replica.sql("SELECT pg_wal_replay_resume()")
         wait_until(lambda: not replica.control.running(), 60, "the exit", replica)
-        wait_until(lambda: not cluster.read_pg_stat_replication(), 60, "the WAL sender's exit", primary)
+        wait_until(lambda: not cluster._read_pg_stat_replication(), 60, "the WAL sender's exit", primary)
         wait_streaming(cluster, *arguments, **options)
 
     # Reserve blocks for the log, so that the server can write its reason.

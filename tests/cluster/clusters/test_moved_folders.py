@@ -70,18 +70,18 @@ def list_files(folder):
 def assert_replicates_within(cluster, folder):
     cluster.primary().sql("INSERT INTO notes VALUES (0)")
     cluster.wait_for_catchup()
-    for node in cluster.member_nodes:
+    for node in cluster._member_nodes:
         assert count(node) == ROWS + 1
         assert node.settings(["data_directory"])["data_directory"].startswith(f"{folder}/")
     for node in cluster.replicas():
         conninfo = conninfo_to_dict(node.settings(["primary_conninfo"])["primary_conninfo"])
-        assert (conninfo["port"], conninfo["passfile"]) == (str(cluster.primary().port), node.passfile)
+        assert (conninfo["port"], conninfo["passfile"]) == (str(cluster.primary().port), node._passfile)
 
 
 @pytest.mark.quick
 def test_copy_of_a_running_cluster_leaves_the_original_alone(home):
     original = up_with_rows()
-    original.network.delay("pg2", 1)  # starts the relays, whose pid is in a file too
+    original._network.delay("pg2", 1)  # starts the relays, whose pid is in a file too
     servers = state.read_cluster_state(paths.clusters_folder(), "lab").servers
     (relay,) = background_agents.find_agents(servers)
     before = pids(original), relay.process().pid
@@ -99,7 +99,7 @@ def test_copy_of_a_running_cluster_leaves_the_original_alone(home):
 
 def test_purge_in_an_unused_copy_deletes_only_the_copy(home):
     original = up_with_rows()
-    original.network.delay("pg2", 1)
+    original._network.delay("pg2", 1)
     before = pids(original)
     for name, record in [("intact", None), ("damaged", "{")]:
         with data_in(copy_folder(home, name=name)):
@@ -267,7 +267,7 @@ def test_data_outside_a_private_folder_belongs_to_its_creator(home, knows_creato
     ],
 )
 def test_every_node_in_primary_conninfo_gets_its_new_address(tmp_path, old, hosts, ports):
-    nodes = {port: SimpleNamespace(replication_address=("127.0.0.1", port + 1000)) for port in (7001, 7002)}
+    nodes = {port: SimpleNamespace(_replication_address=("127.0.0.1", port + 1000)) for port in (7001, 7002)}
     change = stored_locations.LocationChange(tmp_path / "old", tmp_path / "new", nodes)
     updated = change.update_setting("primary_conninfo", old)
     assert conninfo_to_dict(updated) == {"host": hosts, "port": ports}

@@ -145,7 +145,7 @@ def test_manual_promote_and_repoint_keep_rows_and_detect_two_primaries(own_clust
         own_cluster.node("pg2").repoint(own_cluster.node("pg3"), 5)
 
     own_cluster.node("pg1").control.start()
-    own_cluster.node("pg1").wait_ready(30)
+    own_cluster.node("pg1")._wait_ready(30)
     with pytest.raises(ClusterError, match="more than one"):
         own_cluster.primary()
 
@@ -163,7 +163,7 @@ def test_error_for_a_stopped_server_names_the_node(make_cluster: MakeCluster) ->
     with pytest.raises(ClusterError, match=rf"pg1: .*port {node.port}"):
         node.role()
     with pytest.raises(ClusterError, match=r"pg1: .*exited") as ended:
-        node.wait_ready(30)
+        node._wait_ready(30)
     assert "database system is shut down" in ended.value.log_tail
 
 
@@ -184,7 +184,7 @@ def test_asyncpg_connection_accepts_libpq_keywords(cluster: Cluster) -> None:
     given |= {"sslcertmode": "allow", "requirepeer": "x", "sslcompression": 0, "options": "-c work_mem=77kB"}
 
     async def ask() -> str:
-        connection = await connect(conninfo_to_dsn(cluster.primary().own_conninfo("app", **given)))
+        connection = await connect(conninfo_to_dsn(cluster.primary()._own_conninfo("app", **given)))
         try:
             return await connection.fetchval("SHOW work_mem")
         finally:

@@ -65,8 +65,8 @@ def test_injected_network_delay_survives_a_restart_but_not_down_and_up(own_clust
     labkit.down("own")
     again = labkit.up("own")
     senders = [node.sql("SELECT sender_host, sender_port FROM pg_stat_wal_receiver") for node in again.replicas()]
-    assert [tuple(each.iloc[0]) for each in senders] == [primary.replication_address] * 2
-    assert primary.peer == (primary.host, primary.port)
+    assert [tuple(each.iloc[0]) for each in senders] == [primary._replication_address] * 2
+    assert primary._peer == (primary.host, primary.port)
     own_cluster.partition(stopped)  # the object from before still works
     wait_until(lambda: again.partitioned() == {stopped.name}, 20, "the partition")
 

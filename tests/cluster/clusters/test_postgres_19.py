@@ -81,7 +81,7 @@ def test_read_policies_that_wait_for_replay_give_read_your_writes_on_a_lagging_r
     missed = findings.compute_anomaly_rates(run).query("anomaly == 'stale-own-write'").set_index("policy")
     assert missed["chances"].all()
     assert missed.index[missed["count"] > 0].tolist() == ["sticky-replica"]
-    for block in run.blocks_of(ConsistencyBlock)[2:]:
+    for block in run._blocks_of(ConsistencyBlock)[2:]:
         assert not block.on_primary
         assert (block.write_read_p50_ms or 0) >= 45, "either the commit or the read waits for the replay"
     assert query_value(nineteen.replicas()[0], "SHOW recovery_min_apply_delay") == "0"
@@ -90,7 +90,7 @@ def test_read_policies_that_wait_for_replay_give_read_your_writes_on_a_lagging_r
 def test_wait_for_lsn_ends_on_timeout_and_when_the_replica_hangs(nineteen: Cluster, tmp_path: Path) -> None:
     primary, (replica,) = nineteen.primary(), nineteen.replicas()
     (route := tmp_path / "route").write_text(primary.name)
-    targets = [Target(node.name, node.own_conninfo("app"), 1) for node in (primary, replica)]
+    targets = [Target(node.name, node._own_conninfo("app"), 1) for node in (primary, replica)]
     reached = replica.lsn().replayed
     assert reached
     spec: Any = SimpleNamespace(nodes=targets, timeout_s=10, route=route)
@@ -152,7 +152,7 @@ def test_password_expiry_warning_is_not_mistaken_for_a_commit_warning(
     run = read_consistency(
         ReadConsistency.build(BRIEF | {"provider": "attach", "policies": "primary-only,wait-for-lsn"})
     )
-    assert [(block.commits > 0, block.sqlstates) for block in run.blocks_of(ConsistencyBlock)] == [(True, {})] * 2
+    assert [(block.commits > 0, block.sqlstates) for block in run._blocks_of(ConsistencyBlock)] == [(True, {})] * 2
     assert not findings.compute_anomaly_rates(run)["count"].any()
 
 

@@ -29,7 +29,7 @@ def lab_data(disk_data: Path) -> Path:
 
 def test_up_starts_one_primary_and_streaming_replicas(each_cluster: Cluster) -> None:
     assert each_cluster.roles() == {"pg1": "primary", "pg2": "replica", "pg3": "replica"}
-    streaming = {row["application_name"]: row["state"] for row in each_cluster.read_pg_stat_replication()}
+    streaming = {row["application_name"]: row["state"] for row in each_cluster._read_pg_stat_replication()}
     assert streaming == {"pg2": "streaming", "pg3": "streaming"}
     with each_cluster.primary().connect() as connection:
         slots = connection.execute("SELECT slot_name, active FROM pg_replication_slots ORDER BY 1").fetchall()
@@ -107,7 +107,7 @@ def test_killed_node_stays_down_and_restarts_in_its_previous_role(each_cluster: 
         with pytest.raises(ClusterError):
             node.role()
         node.control.start()
-        node.wait_ready(30)
+        node._wait_ready(30)
         assert node.role() == role
     each_cluster.wait_streaming(30)
 
@@ -120,7 +120,7 @@ def test_node_restarts_after_each_shutdown_mode(each_cluster: Cluster, mode: str
     if mode != "immediate":
         assert "database system is shut down" in node.control.log_tail()
     node.control.start()
-    node.wait_ready(30)
+    node._wait_ready(30)
     each_cluster.wait_streaming(30)
 
 
@@ -130,7 +130,7 @@ def test_paused_node_is_unresponsive_until_resumed(each_cluster: Cluster) -> Non
         assert node.control.running()
         with pytest.raises(ClusterError):
             node.connect(connect_timeout=2)
-    node.wait_ready(30)
+    node._wait_ready(30)
     each_cluster.wait_streaming(30)
 
 
@@ -261,7 +261,7 @@ def test_changing_a_postmaster_setting_warns_or_restarts_the_server_on_request(e
     assert shown() == before
     node.configure({"shared_buffers": "16MB"}, restart=True)
     assert shown() == "16MB"
-    assert [row["state"] for row in each_cluster.read_pg_stat_replication()] == ["streaming"] * 2
+    assert [row["state"] for row in each_cluster._read_pg_stat_replication()] == ["streaming"] * 2
     with pytest.raises(ClusterError, match="earlier settings"):
         node.configure({"shared_preload_libraries": "no_such_library"}, restart=True)
     assert shown() == "16MB"

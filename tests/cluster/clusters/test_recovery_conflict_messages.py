@@ -57,7 +57,7 @@ def test_timeout_names_a_lock_holder_or_else_the_kind_of_conflict(make_cluster):
 
 def test_lookup_gives_up_behind_a_lock_on_a_catalog(make_cluster):
     cluster = make_cluster(replicas=0)
-    with cluster.primary().own_session() as connection, cluster.primary().connect() as holder:
+    with cluster.primary()._own_session() as connection, cluster.primary().connect() as holder:
         holder.execute("BEGIN; LOCK pg_authid")
         assert replay_blockers.explain_observed_conflict(connection, "pg1") is None
         holder.execute("ROLLBACK")

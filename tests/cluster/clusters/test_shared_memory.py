@@ -175,7 +175,7 @@ def test_killing_a_background_agent_that_runs_postgres_frees_its_shared_memory(m
     agent = BackgroundAgent("monitor", primary.state.folder)
     agent.start(command, primary.account)
     wait_until(primary.running, 30, "the server's pid file")
-    node.wait_ready(30)
+    node._wait_ready(30)
     segment = segment_of(primary)
     agent.kill()
     assert not exists(segment)

@@ -177,7 +177,7 @@ def test_exercise_on_making_a_replica_promotable_requires_standby_signal(servers
     (broken,) = [node for node in servers.replicas() if "standby.signal" not in node.control.list_files(".")]
     broken.control.stop()
     broken.control.start()
-    broken.wait_ready()
+    broken._wait_ready()
     assert run_checks("make-it-promotable") == [False]  # it came back as a second primary
     EmbeddedProvider().rebuild_replica(NAME, broken.name)
     broken.control.run_shell_script("rm standby.signal")
@@ -197,7 +197,7 @@ def test_active_exercise_refuses_other_exercises_and_repair_commands(servers: Cl
     assert f"`labkit exercise bring-a-replica-back --discard --name {NAME}`" in kept.output
     assert all(node.control.running() for node in servers.nodes)
     with pytest.raises(BadInput, match=r"2 servers.*with 3"):
-        EXERCISES["make-it-promotable"].require_prepared_cluster(servers.without("pg3"))
+        EXERCISES["make-it-promotable"].require_prepared_cluster(servers._without("pg3"))
     for words in (["failover"], ["rejoin", "pg2"], ["replicas", "rebuild"], ["replicas", "clean", "--purge"]):
         refused = invoke(*words, "--name", NAME)
         assert refused.exit_code == 2
@@ -224,7 +224,7 @@ def test_manual_promotion_exercise_requires_one_primary_with_all_rows_and_a_repl
     assert run_checks("promote-by-hand") == [False]
     lost = servers.node("pg1")
     lost.control.start()
-    lost.wait_ready()
+    lost._wait_ready()
     assert run_checks("promote-by-hand") == [True, False, True, True]  # as if it had come back
     lost.control.stop("immediate")
     behind, best = sorted(servers.replicas(), key=lambda node: node.lsn().received or 0)

@@ -46,7 +46,7 @@ def test_restarted_replica_underreports_received_lsn_and_is_promotable_while_pau
     fault_injection.inject_fault(primary, "kill")
     replica.control.stop()
     replica.control.start()
-    replica.wait_ready(30)
+    replica._wait_ready(30)
     wait_until(lambda: (replica.lsn().replayed or 0) >= had, 20, "the replay to end", replica)
     assert (replica.lsn().received or 0) < had
     with replica.session() as connection:
@@ -72,7 +72,7 @@ def test_replica_restores_removed_wal_from_an_archive(make_cluster: MakeCluster)
         connection.execute(f"COPY (SELECT) TO PROGRAM 'cat >/dev/null; cp -r pg_wal {archive}'")
         connection.execute("CHECKPOINT")
     replica.control.start()
-    replica.wait_ready(30)
+    replica._wait_ready(30)
     wait_until(lambda: "has already been removed" in replica.control.log_tail(), 20, "it to be refused", replica)
     replica.configure({"restore_command": f"cp {archive}/%f %p"})
     cluster.wait_for_catchup(30)

@@ -101,7 +101,7 @@ def test_small_limit_warns_allows_no_swap_and_its_kill_is_named(caplog):
             with pytest.raises(labkit.LabkitError):
                 primary.sql("SELECT length(repeat(repeat('x', 1000), 500000))")
             wait_until(lambda: len(primary.log("reinitializing")), 120, "crash recovery")
-            primary.wait_ready(120)
+            primary._wait_ready(120)
         (phrase,) = (fact.phrase for fact in list_run_facts(load.run) if "killed" in fact.phrase)
         assert re.search("pg1 for lack of memory .* 160 MiB", phrase)
         assert str(load.run).count(phrase) == 1

@@ -162,7 +162,7 @@ def test_routing_experiment_accepts_custom_read_scripts(make_cluster: MakeCluste
     asked |= {"rounds": 1, "block_s": 0.3, "vus": 8, "connections": 4, "repeat_disturbed": 0}
     run = labkit.routing(labkit.Routing.build(asked | {"workload": f"select-only@3,{script}"}))
     steady_blocks = {
-        (block.workload, block.arm, *block.sqlstates) for block in run.blocks_of(LoadBlock) if block.counts_in_results
+        (block.workload, block.arm, *block.sqlstates) for block in run._blocks_of(LoadBlock) if block.counts_in_results
     }
     assert steady_blocks == {("select-only@3,now.sql@1, replicas alike", route) for route in ("round-robin", "libpq")}
     assert [ax.get_title() for ax in figures.plot_steady_state_throughput(run).axes] == ["select-only@3,now.sql@1"]

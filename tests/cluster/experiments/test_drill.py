@@ -108,7 +108,7 @@ def test_lagging_replica_is_refused_until_data_loss_is_accepted(provider: Embedd
         drill.write()
         drill.lose_primary()
         drill.survey()
-        [wrong] = drill.run.events_of(ReplicasHeldBack)[0].nodes
+        [wrong] = drill.run._events_of(ReplicasHeldBack)[0].nodes
         [right] = {"pg2", "pg3"} - {wrong}
         with pytest.raises(BadInput, match=r"'pg1'.*pg2, pg3"):
             drill.decide(to="pg1")

@@ -84,7 +84,7 @@ def test_replay_conflicts_are_diagnosed_even_when_many_requests_fail(
 def test_own_query_is_repeated_after_a_replay_conflict(towns):
     primary, replica = towns.nodes
     sleeps_until_deleted = "SELECT count(*), pg_sleep(10 * count(*)) FROM public.towns"
-    with replica.own_session() as connection, ThreadPoolExecutor() as pool:
+    with replica._own_session() as connection, ThreadPoolExecutor() as pool:
         cursor = pool.submit(connection.execute, sleeps_until_deleted)
         wait_until(lambda: is_sleeping(replica), 60, "the query")
         primary.sql("DELETE FROM towns")

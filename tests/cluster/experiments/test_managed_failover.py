@@ -60,7 +60,7 @@ def test_partitioned_primary_without_fencing_causes_split_brain(
     watch_until_written(monkeypatch, lambda: provider.find("divided"), primaries=2)
     monkeypatch.setattr(RepmgrCluster, "inject_fault", inject_fault_between_checks)
     run = labkit.managed_failover(labkit.ManagedFailover.build(asked | times | {"watch_s": WATCH_S}))
-    (block,) = run.blocks_of(ManagedFailoverBlock)
+    (block,) = run._blocks_of(ManagedFailoverBlock)
     assert (run.status, block.verdict, block.false_failover, block.by_itself) == ("complete", "false", True, False)
     assert block.split_brain is not None
     assert block.split_brain.acknowledged[block.old] > 0
@@ -106,7 +106,7 @@ def test_role_monitor_counts_a_primary_as_writable_only_after_a_commit(
     node.configure({setting: value, "synchronous_commit": "on"})
     node.control.stop()  # after a reload commits wait only once the checkpointer has seen it
     node.control.start()
-    node.wait_ready()
+    node._wait_ready()
     with node.session() as asking:
         asking.execute("CHECKPOINT")
         with RoleMonitor([node], rows.table, 0) as claims:

@@ -51,7 +51,7 @@ def operator() -> Iterator[Callable[[Callable[[], object]], None]]:
 
     def is_fault_recorded() -> bool:
         new = set(RunStore(paths.runs_folder()).ids("managed-failover")) - known
-        return any(RunStore(paths.runs_folder()).open(name).events_of(trial_events.FaultInjected) for name in new)
+        return any(RunStore(paths.runs_folder()).open(name)._events_of(trial_events.FaultInjected) for name in new)
 
     def begin(act: Callable[[], object]) -> None:
         def wait_and_act() -> None:
@@ -69,7 +69,7 @@ def operator() -> Iterator[Callable[[Callable[[], object]], None]]:
 
 def watch(**parameters: object) -> tuple[Run, ManagedFailoverBlock]:
     run = labkit.managed_failover(labkit.ManagedFailover.build(WATCHED | parameters))
-    (block,) = run.blocks_of(ManagedFailoverBlock)
+    (block,) = run._blocks_of(ManagedFailoverBlock)
     return run, block
 
 

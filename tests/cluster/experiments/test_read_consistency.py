@@ -102,7 +102,7 @@ def behind(servers: Cluster) -> Run:
 
 def seen(run: Run, policy: ReadPolicy) -> set[Anomaly]:
     """The anomalies that sessions saw. Long forks are for observers, and need luck."""
-    blocks = [block for block in run.blocks_of(ConsistencyBlock) if block.policy == policy]
+    blocks = [block for block in run._blocks_of(ConsistencyBlock) if block.policy == policy]
     assert blocks
     return {found.anomaly for block in blocks for found in block.found if found.count} - {"long-fork"}
 
@@ -125,7 +125,7 @@ def test_report_percentiles_match_the_per_request_data(behind: Run) -> None:
 
 @pytest.mark.parametrize("policy", CONSISTENT_POLICIES)
 def test_read_policy_shows_no_anomaly_that_it_guarantees_to_prevent(behind: Run, policy: ReadPolicy) -> None:
-    (block,) = (block for block in behind.blocks_of(ConsistencyBlock) if block.policy == policy)
+    (block,) = (block for block in behind._blocks_of(ConsistencyBlock) if block.policy == policy)
     assert "stale-own-write" in list_ruled_out_anomalies(block)
     assert not seen(behind, policy) & list_ruled_out_anomalies(block)
     assert block.reads
@@ -135,7 +135,7 @@ def test_read_policy_shows_no_anomaly_that_it_guarantees_to_prevent(behind: Run,
 
 
 def test_remote_apply_commits_stall_while_a_replica_lags(behind: Run) -> None:
-    (block,) = (block for block in behind.blocks_of(ConsistencyBlock) if block.policy == "remote-apply")
+    (block,) = (block for block in behind._blocks_of(ConsistencyBlock) if block.policy == "remote-apply")
     (disturbance,) = block.disturbances
     writes = behind.table("sessions", block=block.block)
     writes = writes[(writes["op"] == "write") & (writes["outcome"] == "ok")]
@@ -150,7 +150,7 @@ def test_lsn_token_prevents_anomalies_in_replay_pause_replica_crash_and_failover
     values = {"scenarios": ",".join(kinds), "policies": "primary-only,token-skip", "sessions": 4, "registers": 2}
     run = read_consistency(ReadConsistency.build(QUICK | values))
     assert seen(run, "token-skip") == seen(run, "primary-only") == set()
-    blocks = run.blocks_of(ConsistencyBlock)
+    blocks = run._blocks_of(ConsistencyBlock)
     assert [block.scenario for block in blocks] == [scenario for scenario in kinds for _ in range(2)]
     for block in blocks:
         assert len(block.disturbances) == 1
@@ -170,7 +170,7 @@ def test_policies_are_measured_with_user_scripts(servers: Cluster, tmp_path: Pat
     values = QUICK | scripts | {"scenarios": "steady", "policies": "primary-only,token-wait"}
     values["wait_s"] = 10  # a busy machine may take seconds to catch up
     run = read_consistency(ReadConsistency.build(values))
-    alone, waiting = run.blocks_of(ConsistencyBlock)
+    alone, waiting = run._blocks_of(ConsistencyBlock)
     for block in (alone, waiting):
         assert block.workload == "look.sql,note.sql"
         assert block.sqlstates == {}
@@ -195,7 +195,7 @@ def test_script_errors_are_reported_with_their_line_number(servers: Cluster, tmp
     (tmp_path / "none.sql").write_text("SELECT 1 WHERE :client_id = 0;\n-- expect rows=1\n")
     values = QUICK | {"scenarios": "steady", "policies": "primary-only", "workload": str(tmp_path / "none.sql")}
     run = read_consistency(ReadConsistency.build(values))
-    (block,) = run.blocks_of(ConsistencyBlock)
+    (block,) = run._blocks_of(ConsistencyBlock)
     (wrong,) = block.problems.values()
     assert re.fullmatch(rf"{servers.primary().name}: none\.sql:1: expected rows = 1, .* 0", wrong)
     assert block.reads, "the one session with correct responses has reads"
@@ -229,7 +229,7 @@ def test_attached_servers_are_measured_and_left_unchanged(
     theirs = {"provider": "attach", "scenarios": "steady", "policies": "primary-only,token-wait"}
     run = read_consistency(ReadConsistency.build(QUICK | theirs))
     assert register_table.TABLE in capsys.readouterr().out
-    assert [block.reads > 0 for block in run.blocks_of(ConsistencyBlock)] == [True, True]
+    assert [block.reads > 0 for block in run._blocks_of(ConsistencyBlock)] == [True, True]
     with (
         table_ownership.reserve_table([cluster.primary()], register_table.TABLE),
         pytest.raises(Declined, match="another job"),

@@ -88,7 +88,7 @@ def test_lost_primary_is_replaced_and_rejoins_as_a_replica(cluster: ManagedClust
         ("elected", new),
         ("promoted", new),
     ]
-    assert {row["sync_state"] for row in cluster.read_pg_stat_replication()} == {"quorum"}, (
+    assert {row["sync_state"] for row in cluster._read_pg_stat_replication()} == {"quorum"}, (
         "all replicas are in the quorum again"
     )
     cluster.synchronous("off")
@@ -119,7 +119,7 @@ def test_delayed_replica_does_not_block_the_failover(cluster: ManagedCluster) ->
     late.configure({"recovery_min_apply_delay": "1h"})
     with old.session() as connection:
         connection.execute("CREATE TABLE waited ()")
-    cluster.without(late.name).wait_for_catchup(20)
+    cluster._without(late.name).wait_for_catchup(20)
     cluster.inject_fault(ManagedFault.parse("node-killed"), old)
     assert new_primary(cluster, old.name) == other.name
     with other.session() as connection:

@@ -73,7 +73,7 @@ def test_failover_without_application_names_fences_and_lowers_the_quorum(tmp_pat
         assert AWKWARD.replication_password not in "".join([*logged, stack.node("dbSlave2").control.log_tail(200)])
 
         project.compose("up", "--detach")
-        old.wait_ready()
+        old._wait_ready()
         assert project.psql(old.name, "SELECT pg_is_in_recovery()") == "t"
         assert stack.primary() is new
         assert sorted(project.compose("ps", "--all", "--quiet").split()) == sorted(containers.split())

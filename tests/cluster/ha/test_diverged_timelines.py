@@ -31,7 +31,7 @@ pytestmark = pytest.mark.usefixtures("small_clusters")
 def start(*nodes: Node) -> None:
     for node in nodes:
         node.control.start()
-        node.wait_ready(30)
+        node._wait_ready(30)
 
 
 def run_json(*words: str) -> dict:
@@ -52,7 +52,7 @@ def fork_timeline_twice(cluster: Cluster, *, same_lsn: bool = True, copied: bool
         assert on_own("replicas", "rebuild", "pg4").exit_code == 0
     insert(pg2, 20)
     write_wal(pg2, 2000)
-    cluster.without("pg1").without("pg3").wait_for_catchup(20)
+    cluster._without("pg1")._without("pg3").wait_for_catchup(20)
     fault_injection.inject_fault(pg2, "kill")
     start(pg3)
     pg3.promote()
@@ -111,7 +111,7 @@ def test_loss_is_reported_even_if_the_user_names_the_wrong_node_as_the_old_prima
 def test_commits_on_an_old_primary_after_a_timeline_fork_count_as_loss(own_cluster: Cluster) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
     fault_injection.stop_wal_receiver(pg3)
-    own_cluster.without("pg3").wait_for_catchup(20)
+    own_cluster._without("pg3").wait_for_catchup(20)
     pg2.promote()
     pg3.repoint(pg2)
     pg2.control.stop("fast")
@@ -189,7 +189,7 @@ def test_diverged_replica_has_no_lag_gets_no_reads_and_never_catches_up(make_clu
 
     wait_until(commit_on_new_timeline, 30, "a clearly later commit", interval_s=0.3)
     for polled in ([new, ahead], [follower, ahead]):
-        poller = NodePoller({node.name: node.own_conninfo("app") for node in polled})
+        poller = NodePoller({node.name: node._own_conninfo("app") for node in polled})
         try:
             wait_until(lambda p=poller: any(s.has_diverged for s in p.last_status.copy().values()), 30, "divergence")
         finally:

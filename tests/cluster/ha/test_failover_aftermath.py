@@ -195,7 +195,7 @@ def test_a_replica_with_more_wal_than_the_new_primary_does_not_hang_the_failover
     policy = Policy(accept_data_loss=True, priorities={"pg3": 0})
     with contextlib.closing(FailoverSteps(cluster, cluster.node("pg1"), policy)) as steps:
         assert steps.run().name == "pg2"
-    assert steps.left_behind["pg3"].remedy == cluster.make_remedy("rejoin", "rewinds it", node="pg3")
+    assert steps.left_behind["pg3"].remedy == cluster._make_remedy("rejoin", "rewinds it", node="pg3")
     # Connected to pg2, it would report its own WAL, and so acknowledge commits that it does not have.
     assert (
         f"port={cluster.node('pg2').port}" not in cluster.node("pg3").settings(["primary_conninfo"])["primary_conninfo"]

@@ -42,7 +42,7 @@ def check_topology(cluster: Cluster, **upstreams: str) -> None:
         with node.session() as connection:
             slots |= {(slot, node.name) for slot in sql.list_physical_slots(connection)}
             if node is not primary:
-                assert sql.read_upstream_address(connection) in cluster.node(upstreams[node.name]).addresses
+                assert sql.read_upstream_address(connection) in cluster.node(upstreams[node.name])._addresses
                 assert len(node.sql("TABLE notes")) == len(primary.sql("TABLE notes"))
     assert slots == set(upstreams.items())
 
@@ -117,7 +117,7 @@ def test_commits_that_a_replica_acknowledged_before_it_was_cascaded_are_not_lost
     pg4.stop()
     commit(pg1)  # only pg3 acknowledges it
     with pg3.session() as connection, pg2.session() as source:
-        pg3.repoint_without_waiting(pg2, connection, source)
+        pg3._repoint_without_waiting(pg2, connection, source)
     pg3.stop()
     pg1.kill()
     pg4.start()
@@ -136,7 +136,7 @@ def test_refused_failover_restores_the_upstream_of_a_cascaded_replica(chain):
     commit(pg1)
     pg2.control.pause()
     with pg3.session() as connection:
-        pg3.repoint_without_waiting(pg2, connection)
+        pg3._repoint_without_waiting(pg2, connection)
     pg1.kill()
     with pytest.raises(Refused):
         chain.failover(old=pg1)

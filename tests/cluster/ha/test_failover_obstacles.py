@@ -134,9 +134,9 @@ def test_commits_acknowledged_by_a_standby_outside_the_cluster_are_reported_as_l
     commit(pg1, 5)
     pg1.kill()
     pg3.kill()
-    with contextlib.closing(FailoverSteps(own_cluster.without("pg3"), pg1)) as steps, pytest.raises(Refused):
+    with contextlib.closing(FailoverSteps(own_cluster._without("pg3"), pg1)) as steps, pytest.raises(Refused):
         steps.run()
-    with contextlib.closing(FailoverSteps(own_cluster.without("pg3"), pg1, Policy(accept_data_loss=True))) as steps:
+    with contextlib.closing(FailoverSteps(own_cluster._without("pg3"), pg1, Policy(accept_data_loss=True))) as steps:
         steps.run()
     assert steps.decision.loss.commits == 5
     assert "pg3" in steps.decision.unproven
@@ -342,16 +342,16 @@ def test_status_reports_hanging_commits_after_a_manual_promotion(own_cluster):
 def test_status_advises_no_failover_for_a_replica_that_lost_its_data(pair):
     pair.node("pg2").kill()
     lose_disk(pair.node("pg2"))
-    wait_until(lambda: not pair.read_pg_stat_replication(), 20, "pg2 to disconnect")
+    wait_until(lambda: not pair._read_pg_stat_replication(), 20, "pg2 to disconnect")
     assert "labkit failover" not in as_json("status")[0]["problem"]
 
 
 def test_cascading_replica_is_reported_as_streaming(own_cluster):
     _, pg2, pg3 = own_cluster.nodes
     with pg2.session() as source, pg3.session() as connection:
-        pg3.repoint_without_waiting(pg2, connection, source)
+        pg3._repoint_without_waiting(pg2, connection, source)
     wait_until(lambda: len(pg2.sql("SELECT pid FROM pg_stat_replication WHERE state = 'streaming'")), 20, "the cascade")
-    wait_until(lambda: len(own_cluster.read_pg_stat_replication()) == 1, 20, "pg3 to leave the primary")
+    wait_until(lambda: len(own_cluster._read_pg_stat_replication()) == 1, 20, "pg3 to leave the primary")
     wait_until(lambda: [(lag.state, lag.lag_bytes) for lag in own_cluster.lag()] == [("streaming", 0)] * 2, 20, "lag")
 
 

@@ -41,7 +41,7 @@ def test_failover_kills_a_hung_replica_that_has_a_promote_request(own_cluster: C
     assert not pg2.control.running()
     assert "promote" not in files(pg2).list_files(".")
     pg2.control.start()
-    pg2.wait_ready(30)
+    pg2._wait_ready(30)
     assert (pg2.role(), pg3.role()) == ("replica", "primary")
 
 
@@ -56,7 +56,7 @@ def test_failover_refused_during_fencing_leaves_the_killed_replica_a_standby(own
         steps.decide()
         fault_injection.stop_wal_receiver(own_cluster.node("pg3"))
         pg1.control.start()
-        pg1.wait_ready(30)
+        pg1._wait_ready(30)
         insert(pg1)
         fault_injection.inject_fault(pg1, "kill")
         with pytest.raises(Refused, match="with 1 commit"):

@@ -27,7 +27,7 @@ SMALL = {"cluster": "replayed", "writers": 4, "before_s": 0.6, "behind_s": 0.4, 
 def test_replayed_potential_loss_at_promotion_matches_the_audit(mode: str, fault: str) -> None:
     run = labkit.run_failover(labkit.Failover.build(SMALL | {"mode": mode, "fault": fault, "accept_data_loss": True}))
     assert run.find_damaged_files() == []
-    (trial,), (shown,) = run.blocks_of(BuiltinFailoverBlock), replay(run).clips
+    (trial,), (shown,) = run._blocks_of(BuiltinFailoverBlock), replay(run).clips
     assert (trial.counts.lost > 0) == (mode == "async")
     assert trial.other_lost
     audited = {seen.node: trial.counts.lost if seen.node == trial.new else trial.other_lost for seen in trial.decision}

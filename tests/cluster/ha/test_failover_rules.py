@@ -122,7 +122,7 @@ def test_stopped_replica_is_not_mistaken_for_the_old_primary(own_cluster: Cluste
     assert done.exit_code == 0, done.output
     assert not pg1.control.running()
     pg2.control.start()
-    pg2.wait_ready(30)
+    pg2._wait_ready(30)
     assert own_cluster.primary() is pg3
 
 
@@ -246,7 +246,7 @@ def test_failover_and_commits_do_not_wait_for_a_delayed_replica(own_cluster: Clu
     own_cluster.wait_for_catchup(20)
     pg3.configure({"recovery_min_apply_delay": "1h"})
     insert(pg1, 5)
-    own_cluster.without("pg3").wait_for_catchup(20)
+    own_cluster._without("pg3").wait_for_catchup(20)
     fault_injection.inject_fault(pg1, "pause")
     done = on_own("failover", "--json")
     assert done.exit_code == 0, done.output

@@ -33,7 +33,7 @@ def test_stale_node_is_not_promoted_when_the_disk_of_the_primary_is_lost(make_cl
     assert on_own("failover").exit_code == 0
     insert(pg2, 20)
     pg1.control.start()
-    pg1.wait_ready(30)
+    pg1._wait_ready(30)
     fault_injection.inject_fault(pg2, "kill")
     lose_disk(pg2)
     assert re.search("pg1 .*not known", on_own("failover").stderr)
@@ -122,7 +122,7 @@ def test_replica_whose_wal_was_recycled_does_not_block_the_failover(make_cluster
             primary.execute("SELECT pg_logical_emit_message(true, 'filler', 'x'), pg_switch_wal()")
         primary.execute("CHECKPOINT")
         insert(pg1)
-        cluster.without("pg3").wait_for_catchup(20)
+        cluster._without("pg3").wait_for_catchup(20)
         replica.execute("CHECKPOINT")
     fault_injection.inject_fault(pg1, "kill")
     assert "no longer has; `labkit rejoin pg3" in on_own("failover").stdout
@@ -143,7 +143,7 @@ def test_failover_is_refused_when_a_quorum_left_lowered_by_a_rejoin_cannot_rule_
         fault_injection.inject_fault(node, "kill")
     lose_disk(pg2)
     pg3.control.start()
-    pg3.wait_ready(30)
+    pg3._wait_ready(30)
     refused = on_own("failover")
     assert pg3.role() == "replica", refused.stdout
     assert "quorum cannot" in refused.stderr

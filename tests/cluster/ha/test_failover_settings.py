@@ -34,7 +34,7 @@ def test_sync_setting_is_read_from_the_files_of_a_dead_server(make_each: MakeClu
     fault_injection.inject_fault(pg1, "kill")
     assert offline_state.read_sync_setting(pg1) == SyncReplicationSetting("ANY", 1, "on")
     pg1.control.start()
-    pg1.wait_ready(30)
+    pg1._wait_ready(30)
     pg1.configure({"synchronous_commit": "remote_write"})
     fault_injection.inject_fault(pg1, "kill")
     assert offline_state.read_sync_setting(pg1) == SyncReplicationSetting("ANY", 1, "remote_write")
@@ -133,7 +133,7 @@ def stop_with_a_delay(cluster: Cluster) -> None:
 def start_and_receive(cluster: Cluster) -> None:
     pg1, pg2 = cluster.nodes
     pg2.control.start()
-    pg2.wait_ready(30)
+    pg2._wait_ready(30)
     with pg1.session() as connection:
         end = sql.flush_wal(connection)
     wait_until(lambda: (pg2.lsn().received or 0) >= end, 20, "all WAL", pg2)

@@ -65,7 +65,7 @@ def test_stale_sync_setting_on_a_surviving_replica_is_not_trusted(own_cluster: C
     pg2.control.stop("fast")
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     pg2.control.start()
-    pg2.wait_ready(30)
+    pg2._wait_ready(30)
     with pg2.session() as connection:
         assert str(sync_replication.read_sync_setting(connection)) == "async", "it missed the change"
     fault_injection.stop_wal_receiver(pg2)

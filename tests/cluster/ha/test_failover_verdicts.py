@@ -202,7 +202,7 @@ def test_a_manually_promoted_primary_needs_a_rejoin_after_its_own_failure(make_c
     cluster.rejoin(first)
     second.kill()
     assert cluster.failover() is first
-    assert list(cluster.find_non_replicating_nodes()) == [second.name]
+    assert list(cluster._find_non_replicating_nodes()) == [second.name]
 
 
 def test_adoption_is_refused_if_a_restart_hides_how_much_the_node_had_received(make_cluster, caplog):

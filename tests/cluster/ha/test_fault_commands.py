@@ -116,7 +116,7 @@ def test_consecutive_trials_through_a_pooler_attribute_each_row_to_its_server(
             after_s=1,
         )
         managing.result()
-    first, second = blocks = run.blocks_of(ManagedFailoverBlock)
+    first, second = blocks = run._blocks_of(ManagedFailoverBlock)
     assert first.new == second.old
     for block in blocks:
         assert block.verdict == "true"
@@ -177,7 +177,7 @@ def test_write_stall_that_ends_before_the_fault_command_exits_counts_as_an_outag
         f"{SCRATCH_TABLE}; SELECT pg_sleep(1.5)')"
     )
     run = run_trials(fault_command=shlex.join([sys.executable, "-c", lock]) + "; sleep 0.3", command_s=30, timeout_s=30)
-    (block,) = run.blocks_of(ManagedFailoverBlock)
+    (block,) = run._blocks_of(ManagedFailoverBlock)
     assert (block.rto_ms or 0) > 1000
     assert run.answer.doubts[0].tag == "no failover"
 
@@ -205,7 +205,7 @@ def test_only_a_further_trial_needs_a_repair(
         run_trials(fault_command=fault, **parameters)
     store = RunStore(paths.runs_folder())
     run = max(map(store.open, store.ids("managed-failover")), key=lambda run: run.epoch_ns)
-    (block,) = run.blocks_of(ManagedFailoverBlock)
+    (block,) = run._blocks_of(ManagedFailoverBlock)
     assert run.status == ("complete" if is_single else "failed")
     assert (block.old, block.new, block.by_itself, block.back_ns) == (old.name, new.name, by_itself, None)
     assert block.rto_ms is not None

@@ -99,9 +99,9 @@ def test_settings_that_refuse_connections_are_dropped_and_lowered_sync_is_report
 ) -> None:
     cluster = make_cluster(replicas=1)
     primary, replica = cluster.nodes
-    deadlines, wait_ready = iter([1, 60]), Node.wait_ready
+    deadlines, wait_ready = iter([1, 60]), Node._wait_ready
     with monkeypatch.context() as patch:
-        patch.setattr(Node, "wait_ready", lambda node, _: wait_ready(node, next(deadlines)))
+        patch.setattr(Node, "_wait_ready", lambda node, _: wait_ready(node, next(deadlines)))
         saved = {"postgresql.auto.conf": "session_preload_libraries = 'missing'\n"}
         own_configuration.restore_files(replica, primary, saved)
     assert replica.settings(["session_preload_libraries"]) == {"session_preload_libraries": ""}

@@ -82,14 +82,14 @@ def test_diverged_old_primary_is_not_a_sync_standby_after_the_next_failover(own_
     cluster = own_cluster
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     fault_injection.stop_wal_receiver(cluster.node("pg3"))
-    cluster.without("pg3").wait_for_catchup(20)
+    cluster._without("pg3").wait_for_catchup(20)
     fault_injection.stop_wal_receiver(cluster.node("pg2"))
     write_wal(cluster.node("pg1"), 10)
     fault_injection.inject_fault(cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0
     write_wal(cluster.node("pg2"), 1_000)
     cluster.node("pg1").control.start()
-    cluster.node("pg1").wait_ready(20)
+    cluster.node("pg1")._wait_ready(20)
     fault_injection.inject_fault(cluster.node("pg2"), "kill")
     done = on_own("failover", "--old", "pg2")
     assert done.exit_code == 0, done.output

@@ -105,7 +105,7 @@ def test_restarted_old_primary_causes_split_brain_until_rejoined(cluster: Repmgr
     cluster.inject_fault(fault, old)
     new = another_than(cluster, old.name)
     old.control.start()
-    old.wait_ready()
+    old._wait_ready()
     cluster.heal(fault, old)
     assert set(primaries(cluster)) == {old.name, new.name}
     put(old, "diverged")

@@ -106,7 +106,7 @@ def test_watcher_replaces_a_primary_that_lost_its_disk_once_the_quorum_is_back(
     with pytest.raises(Refused):
         watch_until_failover(watcher, pg1, both_die)
     pg3.control.start()
-    pg3.wait_ready(30)
+    pg3._wait_ready(30)
     assert commits(find_primary(watcher))
 
 

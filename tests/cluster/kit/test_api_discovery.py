@@ -603,7 +603,7 @@ def connection_of_role_with_local_commits(servers):
     primary.sql("CREATE ROLE backend LOGIN PASSWORD 'secret' IN ROLE pg_read_all_data, pg_write_all_data")
     primary.sql("ALTER ROLE backend SET synchronous_commit = local")
     with psycopg.connect(
-        primary.own_conninfo("admin"), user="backend", password="secret", autocommit=True
+        primary._own_conninfo("admin"), user="backend", password="secret", autocommit=True
     ) as connection:
         source = connection.execute("SELECT source FROM pg_settings WHERE name = 'synchronous_commit'").fetchone()
         assert source == ("user",)

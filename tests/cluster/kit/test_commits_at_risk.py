@@ -101,7 +101,7 @@ def test_the_kill_is_not_delayed_by_wait_events_that_cannot_be_read(monkeypatch)
     with labkit.cluster(replicas=0) as cluster:
         primary = cluster.primary()
         primary.sql("CREATE ROLE plain")
-        as_plain_role = SimpleNamespace(own_session=lambda: primary.own_session(options="-c role=plain"))
+        as_plain_role = SimpleNamespace(_own_session=lambda: primary._own_session(options="-c role=plain"))
         waiting_commits.wait_for_waiting_commit(as_plain_role)
         primary.sql("GRANT pg_monitor TO plain; REVOKE SELECT ON pg_stat_activity FROM PUBLIC")
         waiting_commits.wait_for_waiting_commit(as_plain_role)

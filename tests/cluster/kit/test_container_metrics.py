@@ -93,7 +93,7 @@ def _read_error_log(container: str) -> str:
 
 def _is_measured(run: Run) -> bool:
     failures, recoveries = (
-        sum(event.node == "postgres-exporter" for event in run.events_of(kind))
+        sum(event.node == "postgres-exporter" for event in run._events_of(kind))
         for kind in (ProbeFailed, ProbeRecovered)
     )
     return failures == recoveries

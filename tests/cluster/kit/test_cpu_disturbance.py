@@ -64,7 +64,7 @@ def another_program() -> Iterator[None]:
 
 def check_cpu_adds_up(run: Run) -> None:
     """Check that each block's CPU use sums to all cores. Short blocks are pooled, as the kernel counts in ticks."""
-    blocks = run.blocks_of(LoadBlock)
+    blocks = run._blocks_of(LoadBlock)
     accounts = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
     assert len(accounts) == len(blocks)
     short = [each for each, block in zip(accounts, blocks, strict=True) if block.intervention]
@@ -81,7 +81,7 @@ def test_cpu_use_by_another_program_is_reported_and_leaves_the_bottleneck_unknow
     assert cluster.nodes
     with another_program():
         run = labkit.read_scaling(labkit.ReadScaling.build(SHORT | {"repeat_disturbed": 1, "interventions_s": 10}))
-    blocks = run.blocks_of(LoadBlock)
+    blocks = run._blocks_of(LoadBlock)
     check_cpu_adds_up(run)
     assert any(block.disturbed for block in blocks)
     assert len(blocks) == 4 + 2, "one round was repeated on both arms, and no intervention ran"
@@ -102,7 +102,7 @@ def test_bottleneck_probing_rounds_are_recorded_but_excluded_from_the_results(
         bottleneck_interventions, "run_block", drive := mock.Mock(side_effect=bottleneck_interventions.run_block)
     )
     run = labkit.read_scaling(labkit.ReadScaling.build(SHORT | {"interventions_s": 6}))
-    blocks = run.blocks_of(LoadBlock)
+    blocks = run._blocks_of(LoadBlock)
     short = [block for block in blocks if block.intervention]
     check_cpu_adds_up(run)
     assert len(blocks) - len(short) == 4

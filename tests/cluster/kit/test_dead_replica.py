@@ -26,13 +26,13 @@ def victim(seeded):
     node = seeded.replicas()[-1]
     yield node
     node.control.start()
-    node.wait_ready(20)
+    node._wait_ready(20)
     seeded.wait_streaming(20)
 
 
 def wait_for_outage(run, *nodes):
     def noticed():
-        return {event.node for event in run.events_of(ProbeFailed) if event.probe == "server"}
+        return {event.node for event in run._events_of(ProbeFailed) if event.probe == "server"}
 
     wait_until(lambda: noticed() >= {node.name for node in nodes}, 30, "the sampler to notice", interval_s=0.1)
     time.sleep(0.3)  # a gap of under 50 ms is no outage
@@ -69,7 +69,7 @@ def test_virtual_users_back_off_while_refused_and_resume_when_the_node_is_back(v
         victim.control.kill()
         load.wait_for_errors(160, records.CANNOT_CONNECT)  # the first 100 cause no pause
         victim.control.start()
-        victim.wait_ready(20)
+        victim._wait_ready(20)
         query = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'labkit_app' AND query LIKE '%%users%%'"
         wait_until(lambda: victim.sql(query).iloc[0, 0] == 4, 20, "the load to reconnect")
         load.wait_for(100)

@@ -87,7 +87,7 @@ def test_script_that_writes_gets_and_records_one_generator(cluster, spares):
     assert labkit.open_run(run.path).parameters["processes"] == 1
     assert [generators.shards for generators, _ in spares] == [1]
     with pytest.raises(labkit.RunError, match="cannot be changed"):
-        run.record_generator_count(2)
+        run._record_generator_count(2)
 
 
 def test_generators_are_kept_between_loads_and_after_a_refused_script(cluster, spares):

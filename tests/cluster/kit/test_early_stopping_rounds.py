@@ -41,7 +41,7 @@ def test_rounds_stop_at_the_target_precision_and_report_a_widened_interval(
     rounds = next(
         n for n in range(6, 21) if intervals.can_stop_early(before[:n], after[:n], 1.0)
     )  # 6, unless a round stalled
-    assert [(each.why, each.rounds) for each in run.events_of(StoppingRuleReached)] == [("within_percent", rounds)]
+    assert [(each.why, each.rounds) for each in run._events_of(StoppingRuleReached)] == [("within_percent", rounds)]
     middle, low, high = np.log(intervals.paired_ratio(*rates))
     widened = middle + intervals.EARLY_STOP_WIDENING * (np.array([low, high]) - middle)
     baseline, candidate = frames.headline(run)["requests_per_s"]
@@ -59,7 +59,7 @@ def test_rounds_stop_at_the_target_precision_and_report_a_widened_interval(
 def test_rounds_stop_at_the_time_limit_and_still_give_a_confidence_interval(cluster: Cluster) -> None:
     assert cluster.nodes
     run = recorded(within_percent=0, time_limit_s=1)
-    assert [(each.why, each.rounds) for each in run.events_of(StoppingRuleReached)] == [("time_limit_s", 3)]
+    assert [(each.why, each.rounds) for each in run._events_of(StoppingRuleReached)] == [("time_limit_s", 3)]
     assert not completeness.find_missing_or_damaged_data(run)
     row = summarize_run(run).rows[0]
     # With a think time, all three rounds can count the same requests, and identical rounds give no interval.

@@ -51,7 +51,7 @@ def test_writes_are_acknowledged_until_each_fault_marker_and_not_after_it(make_c
     for fault, repair in (("freeze", "resume"), ("partition", "heal")):
         assert (ok.second.gt(second[fault]) & acknowledged_s.lt(second[repair])).sum() <= 5, fault
     assert ok.second.gt(second["kill"]).sum() <= 1
-    for event in writes.run.events_of(UserOperation):
+    for event in writes.run._events_of(UserOperation):
         if event.what.split()[0] in ("freeze", "resume", "stop", "kill"):
             last_listing_ns = max(at for at in prepared_ns if at < writes.run.epoch_ns + event.t_ns)
             assert writes.run.epoch_ns + event.at_ns >= last_listing_ns, event.what

@@ -33,7 +33,7 @@ def test_load_reports_the_write_outage_of_a_failover_and_the_crash_of_the_new_pr
         time.sleep(2.5)  # so that a whole one-second bin shows the new role
         commit_gap_s = new.sql(COMMIT_TIMES).s.sort_values().diff().max()
         new.control.kill()  # not announced, like a crash
-        wait_until(lambda: new.name in {event.node for event in load.run.events_of(ProbeFailed)}, 30, "the sampler")
+        wait_until(lambda: new.name in {event.node for event in load.run._events_of(ProbeFailed)}, 30, "the sampler")
         time.sleep(1)  # for some requests to be refused
     run, requests = load.run, load.run.requests()
     failover, crash = find_outages(run)

@@ -24,14 +24,14 @@ from labkit.loadgen.workloads import create_workload
 @pytest.mark.skipif(psycopg.pq.version() < 180000, reason="libpq accepts SCRAM keys from version 18")
 def test_scram_keys_alone_log_in_on_every_node(cluster):
     for node in cluster.nodes:
-        with psycopg.connect(add_scram_keys(node.own_conninfo("app"), node), password="unused") as connection:
+        with psycopg.connect(add_scram_keys(node._own_conninfo("app"), node), password="unused") as connection:
             assert connection.execute("SELECT current_user").fetchone() == ("labkit_app",)
 
 
 @pytest.mark.parametrize("change", [{"password": "wrong"}, {"user": "nobody"}, {"user": "pg_monitor"}])
 def test_no_scram_keys_are_added_for_a_login_that_would_fail(cluster, change):
     node = cluster.primary()
-    conninfo = make_conninfo(node.own_conninfo("app"), **change)
+    conninfo = make_conninfo(node._own_conninfo("app"), **change)
     assert add_scram_keys(conninfo, node) == conninfo
 
 

@@ -50,7 +50,7 @@ def test_killed_replica_is_recorded_as_down_while_the_other_serves(cluster):
     with labkit.background_load(cluster, "get-user", on="replicas", vus=50, think_s=0.2) as reads:
 
         def has_failed_probe():
-            return (victim.name, "server") in {(event.node, event.probe) for event in reads.run.events_of(ProbeFailed)}
+            return (victim.name, "server") in {(event.node, event.probe) for event in reads.run._events_of(ProbeFailed)}
 
         time.sleep(2.5)  # samples from before the kill
         victim.kill()

@@ -38,7 +38,7 @@ def test_heavy_modules_are_not_imported(postgres_cluster):
 @freezegun.freeze_time("2020-01-01")
 def test_deadlines_pass_while_time_is_frozen(postgres_cluster):
     with pytest.raises(labkit.ClusterError, match="timed out"):
-        postgres_cluster.primary().wait_ready(0.05, database="missing")
+        postgres_cluster.primary()._wait_ready(0.05, database="missing")
     assert "pandas" not in sys.modules
 
 def test_the_application_logs_its_url(postgres_cluster):

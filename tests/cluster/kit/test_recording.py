@@ -146,7 +146,7 @@ def test_recording_without_a_log_has_operations_plots_and_a_report(make_cluster:
     run = labkit.open_run("by hand")
     assert run.id == recording.run.id
     assert run.passed, run.problem
-    assert [event.what for event in run.events_of(UserOperation)] == ["kill pg2"]
+    assert [event.what for event in run._events_of(UserOperation)] == ["kill pg2"]
     assert run.table()["requests_per_s"].isna().all()
     throughput, cpu = run.plot(["throughput", "cpu"]).axes
     assert [line.get_gid() for line in throughput.lines] == ["fault"]

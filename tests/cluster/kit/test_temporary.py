@@ -130,7 +130,7 @@ def test_a_failover_to_a_replica_that_lags_is_refused_until_the_loss_is_accepted
     first, second, third = temporary.nodes
     fault_injection.stop_wal_receiver(third)
     query(temporary.url, ORDER)
-    temporary.without("pg3").wait_for_catchup()
+    temporary._without("pg3").wait_for_catchup()
     temporary.partition(first)
     with pytest.raises(Refused, match=r"WAL less than pg2.*data that pg3 lacks.*choose pg2"):
         temporary.failover(third)

@@ -167,7 +167,7 @@ def test_scratch_table_is_dropped_despite_locks_of_a_killed_generator(cluster: C
     with contextlib.ExitStack() as afterwards, primary.session() as connection:
         with create_scratch_table(cluster):
             afterwards.enter_context(blocked_commits(primary))
-            with contextlib.closing(psycopg.connect(primary.own_conninfo())) as killed:
+            with contextlib.closing(psycopg.connect(primary._own_conninfo())) as killed:
                 killed.pgconn.send_query(f"INSERT INTO {SCRATCH_TABLE} VALUES (1, '')".encode())
                 left = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
                 wait_until(lambda: connection.execute(left).fetchone() == (1,), 20, "the commit to wait")

@@ -18,7 +18,7 @@ from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 def _build_spec(cluster: Cluster, part: Path, options: str = "") -> LoadSpec:
     workload = ScriptWorkload("one", (parse_script("SELECT 1", "one", ()),), (1,))
-    target = Target("pg1", cluster.primary().own_conninfo("app", options=options), 1)
+    target = Target("pg1", cluster.primary()._own_conninfo("app", options=options), 1)
     return LoadSpec(workload, (target,), OpenLoop(20), 120.0, 0.0, 5.0, 0, part)
 
 

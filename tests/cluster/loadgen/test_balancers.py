@@ -263,7 +263,7 @@ def test_killed_replica_gets_no_reads_until_it_restarts(
     for user in ("app", "admin"):
         assert str(conninfo_to_dict(goes.conninfo(user))["password"]).encode() not in b"".join(heard)
     goes.control.start()
-    goes.wait_ready()
+    goes._wait_ready()
     for running in fronts.values():
         wait_routes_to(fronted, running.read(), stays.name, goes.name)
 

@@ -19,7 +19,7 @@ def test_recorded_requests_and_rows_match_pg_stat_statements(load: LoadSpec, mak
     primary.configure({"shared_preload_libraries": "pg_stat_statements"})
     primary.control.stop()
     primary.control.start()
-    primary.wait_ready(20)
+    primary._wait_ready(20)
     dataset.seed(cluster, DATA)
     by_the_app = "SELECT sum(calls)::bigint, sum(rows)::bigint FROM pg_stat_statements WHERE userid = %s::regrole"
     with primary.connect() as connection:

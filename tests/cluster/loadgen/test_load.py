@@ -266,7 +266,7 @@ def test_thousand_users_survive_a_node_that_is_killed_paused_and_restarted(clust
                 running.wait_for(50, node=other.name)
             finally:
                 victim.control.start()
-                victim.wait_ready(30)
+                victim._wait_ready(30)
             running.wait_for(50, node=victim.name)
         back_ns = running.now_ns()
         with paused(victim):

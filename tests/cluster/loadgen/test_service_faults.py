@@ -42,7 +42,7 @@ def replica(served: Cluster) -> Iterator[Node]:
     node = served.replicas()[-1]
     yield node
     node.control.start()
-    node.wait_ready(DEADLINE_S)
+    node._wait_ready(DEADLINE_S)
     served.wait_streaming(DEADLINE_S)
 
 

@@ -98,7 +98,7 @@ def undisturbed(lab):
     files = set()
     with watch_kernel_files(files.add):
         run = labkit.load_test(lab, "get-user", duration_s=2, **LOAD)
-    assert not run.events_of(ReadingFailed)
+    assert not run._events_of(ReadingFailed)
     assert {reading for reading in READINGS if isinstance(reading, str)} < files
     return run, dict.fromkeys(sorted(files)) | READINGS
 
@@ -108,7 +108,7 @@ def list_series(run):
 
 
 def list_failed_series(run):
-    return {(failure.node, metric) for failure in run.events_of(ReadingFailed) for metric in failure.metrics}
+    return {(failure.node, metric) for failure in run._events_of(ReadingFailed) for metric in failure.metrics}
 
 
 def check_load_is_intact(run):
@@ -273,7 +273,7 @@ def test_a_container_whose_statistics_hang_was_not_down(stack, monkeypatch):
     monkeypatch.setattr(ContainerProbe, "read", hang)
     run = labkit.load_test(labkit.compose(stack.name, service="db-master"), "SELECT 1", duration_s=1, **LOAD)
     check_load_is_intact(run)
-    assert "postgres-exporter" in {event.node for event in run.events_of(ProbeLate)}
+    assert "postgres-exporter" in {event.node for event in run._events_of(ProbeLate)}
     assert "postgres-exporter" not in list_idle_containers([run])
 
 

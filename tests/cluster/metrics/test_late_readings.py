@@ -48,7 +48,7 @@ class BlockingProbe(Probe):
 
 
 def list_events(run, kind):
-    return [event for event in run.events_of(kind) if event.probe == "server"]
+    return [event for event in run._events_of(kind) if event.probe == "server"]
 
 
 def wait_for_event(run, kind):
@@ -112,10 +112,10 @@ def test_late_reading_of_a_backends_process_is_no_outage_and_no_other_program(ru
             await asyncio.sleep(600)
 
     with Sampler([], run, 0.25, probes=[LateProbe("backend", [psutil.Process()], list)]) as sampler:
-        wait_until(lambda: run.events_of(ProbeLate), 60, "the late reading", interval_s=0.1)
+        wait_until(lambda: run._events_of(ProbeLate), 60, "the late reading", interval_s=0.1)
         wait_for_ticks(sampler, 8)
         usage = sampler.cpu_counters().usage_between(0, run.now_ns())
-    assert not run.events_of(ProbeFailed)
+    assert not run._events_of(ProbeFailed)
     assert usage is None or usage.others is None
 
 
@@ -125,5 +125,5 @@ def test_server_without_a_free_connection_slot_responds_to_a_ping(cluster, run):
     slots = int(node.settings("max_connections")["max_connections"])
     with contextlib.ExitStack() as connections:
         with pytest.raises(psycopg.OperationalError, match="too many clients"):
-            [connections.enter_context(psycopg.connect(node.own_conninfo())) for _ in range(slots + 1)]
+            [connections.enter_context(psycopg.connect(node._own_conninfo())) for _ in range(slots + 1)]
         assert asyncio.run(probe.ping())

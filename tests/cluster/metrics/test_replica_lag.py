@@ -31,7 +31,7 @@ def test_lag_rises_while_replicas_are_partitioned_or_stopped_and_is_zero_once_th
         primary.sql("SET synchronous_commit = local; CREATE TABLE missing AS SELECT 1")
         first_commit_s = began_s, time.monotonic()
         assert_lag_is_age_of(first_commit_s)
-        wait_until(lambda: not own_cluster.read_pg_stat_replication(), 30, "wal_sender_timeout", interval_s=0.2)
+        wait_until(lambda: not own_cluster._read_pg_stat_replication(), 30, "wal_sender_timeout", interval_s=0.2)
         time.sleep(2)  # Samples continue although pg_stat_replication is empty.
         lags = assert_lag_is_age_of(first_commit_s)
     for name in (partitioned.name, stopped.name):

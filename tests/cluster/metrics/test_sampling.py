@@ -58,8 +58,8 @@ def replica(cluster):
     node = cluster.replicas()[-1]
     yield node
     node.control.start()
-    node.wait_ready(DEADLINE_S)
-    streaming = lambda: node.name in [row["application_name"] for row in cluster.read_pg_stat_replication()]  # noqa: E731
+    node._wait_ready(DEADLINE_S)
+    streaming = lambda: node.name in [row["application_name"] for row in cluster._read_pg_stat_replication()]  # noqa: E731
     wait_until(streaming, DEADLINE_S, "streaming", node)
     cluster.wait_for_catchup(DEADLINE_S)
 
@@ -213,7 +213,7 @@ def test_stopped_replica_leaves_a_gap_and_one_failure_and_recovery_event_per_pro
         wait_for_samples(run, primary, "connections_idle", 3)
         starting_ns = run.now_ns()
         replica.control.start()
-        replica.wait_ready(DEADLINE_S)
+        replica._wait_ready(DEADLINE_S)
         streaming = lambda: cluster.lag()[-1].state == "streaming"  # noqa: E731
         wait_until(streaming, DEADLINE_S, "streaming", replica)
         for metric in metrics:

@@ -105,6 +105,6 @@ def test_usage_raises_for_a_stopped_server_and_works_after_a_restart(make_cluste
     with pytest.raises(ClusterError, match=r"pg1: .*not running"):
         server.read_resource_usage()
     server.start()
-    made.node("pg1").wait_ready(30)
+    made.node("pg1")._wait_ready(30)
     assert 0 < (server.read_resource_usage().cpu_s or 0) < (first.cpu_s or 0) + 10
     assert Path(str(server.describe_location()["log"])).exists()

@@ -59,7 +59,7 @@ def test_listener_on_the_port_of_a_dead_server_receives_no_password(
     dead, replica = cluster.nodes
     # As earlier releases have left it: the port, and nothing else.
     conninfo = (
-        f"host=127.0.0.1 port={dead.port} user=labkit_replication passfile={replica.passfile} application_name=pg2"
+        f"host=127.0.0.1 port={dead.port} user=labkit_replication passfile={replica._passfile} application_name=pg2"
     )
     replica.configure({"primary_conninfo": f"{conninfo} sslmode=disable gssencmode=disable"})
     wait_until(lambda: conninfo in replica.settings(["primary_conninfo"])["primary_conninfo"], 30, "the setting")
@@ -83,8 +83,8 @@ def test_listener_on_the_port_of_a_dead_server_receives_no_password(
                 connection_strings._reached_port(cluster, answer)
             assert not connection_strings._can_connect(cluster, answer)
             with pytest.raises(asyncpg.PostgresConnectionError, match="scram"):
-                asyncio.run(connect(conninfo_to_dsn(dead.own_conninfo("app"))))
-            host, port = dead.replication_address
+                asyncio.run(connect(conninfo_to_dsn(dead._own_conninfo("app"))))
+            host, port = dead._replication_address
             with pytest.raises(ClusterError, match="pg_basebackup failed"):
                 replica.control.run_program(
                     "pg_basebackup",

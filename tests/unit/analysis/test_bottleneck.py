@@ -145,7 +145,7 @@ def test_missing_rounds_of_one_bottleneck_probe_do_not_affect_the_other_probes(m
     last, before = "one load generator more", interventions(whole).set_index("intervention")
 
     def without(*rounds: int, change: str = last) -> Run:
-        kept = [b for b in whole.blocks_of(LoadBlock) if b.intervention != change or b.round not in rounds]
+        kept = [b for b in whole._blocks_of(LoadBlock) if b.intervention != change or b.round not in rounds]
         whole.update(blocks=kept)
         return read_run(whole.path)
 

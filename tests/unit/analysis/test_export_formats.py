@@ -151,5 +151,5 @@ def test_export_command_writes_into_the_derived_folder_of_the_run(
     run = make_run(rounds=1)
     done = invoke("export", str(run.path), "--format", name)
     assert done.exit_code == 0
-    assert Path(done.output.strip()) == run.derived_folder / f"{name}{suffix}"
+    assert Path(done.output.strip()) == run._derived_folder / f"{name}{suffix}"
     assert invoke("export", "no-such-run", "--format", name).exit_code == 2

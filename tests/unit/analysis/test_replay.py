@@ -120,7 +120,7 @@ def test_potential_loss_includes_commits_that_only_an_unresponsive_replica_may_h
 @pytest.mark.parametrize("folder", [*SAMPLES, *WITHOUT_POSITIONS], ids=lambda folder: folder.name[-6:])
 def test_run_without_wal_positions_gives_lower_bounds_and_ends_with_the_audit(folder: Path) -> None:
     run = read_run(folder)
-    (shown,), (trial,) = replay(run).clips, run.blocks_of(BuiltinFailoverBlock)
+    (shown,), (trial,) = replay(run).clips, run._blocks_of(BuiltinFailoverBlock)
     assert "lower bound" in shown.note
     assert all(price is not None and price.at_least for price in potential_losses(shown.frames[0]).values())
     at_promotion = potential_losses(opening_frame(shown))
@@ -132,7 +132,7 @@ def test_run_without_wal_positions_gives_lower_bounds_and_ends_with_the_audit(fo
 @pytest.mark.parametrize("experiment", ["durability-matrix", "managed-failover"])
 def test_failover_animation_offers_a_few_trials_and_accepts_any_trial_number(experiment: str) -> None:
     run = sample_of(experiment)
-    lost = {trial.block: trial.counts.lost for trial in run.blocks_of(FailoverBlockBase) if trial.counts}
+    lost = {trial.block: trial.counts.lost for trial in run._blocks_of(FailoverBlockBase) if trial.counts}
     worst, offered = max(lost, key=lost.__getitem__), replay(run)
     assert 3 <= len(offered.clips) <= 6
     assert any(each.note.startswith(f"Trial {worst}:") for each in offered.clips)

@@ -166,7 +166,7 @@ def test_user_supplied_names_are_html_escaped():
 
 def test_arms_without_a_common_round_are_not_compared(make_run):
     run = make_run(rounds=2, workloads=("get-user",))
-    run.update(blocks=[b for b in run.blocks_of(LoadBlock) if (b.arm == "primary-only") == (b.round == 0)])
+    run.update(blocks=[b for b in run._blocks_of(LoadBlock) if (b.arm == "primary-only") == (b.round == 0)])
     assert re.search("Nothing.*No round", run.answer.heading)
 
 
@@ -194,7 +194,7 @@ def test_failover_summary_counts_lost_rows_and_phases_sum_to_the_outage():
 
 def test_summary_names_a_manager_that_would_refuse_to_promote(tmp_path):
     run = read_run(Path(shutil.copytree(labkit.open_run("422c93").path, tmp_path / "failover" / "copy")))
-    (trial,) = run.blocks_of(BuiltinFailoverBlock)
+    (trial,) = run._blocks_of(BuiltinFailoverBlock)
     assert "refuse" not in str(labkit.verdicts(run))
     run.update(blocks=[trial.with_changes(choices=trial.choices | {"repmgr": None})])
     assert "repmgr would refuse" in str(labkit.verdicts(read_run(run.path)))

@@ -76,10 +76,10 @@ def test_runs_command_never_lists_an_ambiguous_short_id(run: Run) -> None:
 def test_runs_command_uses_the_stored_summary_unless_outdated(run: Run) -> None:
     summary = run_answers.build_summary(run)
     kept = summary.model_copy(update={"answer": run.answer.model_copy(update={"short": "as it was kept"})})
-    run.save_summary(kept)
+    run._save_summary(kept)
     assert "as it was kept" in invoke("runs", "-n", "1").stdout
     for other in ({"status": "started"}, {"answer": None}):
-        run.save_summary(kept.model_copy(update=other))
+        run._save_summary(kept.model_copy(update=other))
         assert run.answer.short in invoke("runs", "-n", "1").stdout
 
 

@@ -19,7 +19,6 @@ import pytest
 
 import labkit
 from labkit._internal import paths
-from labkit.course.site import api_reference
 from labkit.results.schema import Event
 from labkit.results.store import Run, RunStore
 
@@ -85,17 +84,6 @@ def test_service_starts_under_the_path_in_the_compose_file(tmp_path: Path) -> No
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 2
     assert "missing.json" in json.dumps(json.loads(done.stdout)["error"])
-
-
-@pytest.mark.parametrize("name", ["Run", "Cluster", "Node"])
-def test_unlisted_members_stay_out_of_help_and_the_api_reference(name):
-    cls = getattr(labkit, name)
-    members = {member for member in cls._UNLISTED if hasattr(cls, member)}
-    assert members
-    assert not members & {*dir(cls), *dir(object.__new__(cls))}
-    assert not members & {*re.findall(r"(?m)^ \|  (\w+)(?:\(| = |$)", pydoc.plain(pydoc.render_doc(cls)))}
-    options = api_reference.render_pages()["classes.md"].split(f"autoclass:: labkit.{name}\n")[1].split("```")[0]
-    assert members <= {*re.findall(r"\w+", options)}
 
 
 @pytest.mark.parametrize(("name", "arguments"), [("audit", ["run", "on"]), ("compare", ["before", "after"])])

@@ -39,7 +39,7 @@ def sample(experiment: str, blocks: Sequence[Block] | None = None, **parameters:
 
 def matrix(*facts: dict[str, Any], **parameters: Any) -> Run:
     """Build a run with one trial per dict of overrides. The default is async commits that survived a kill."""
-    first = sample(MATRIX).blocks_of(BuiltinFailoverBlock)[0]
+    first = sample(MATRIX)._blocks_of(BuiltinFailoverBlock)[0]
     return sample(MATRIX, [first.with_changes(block=i, **fact) for i, fact in enumerate(facts)], **parameters)
 
 
@@ -156,7 +156,7 @@ def test_commit_times_on_macos_warn_of_the_drive_cache(
 def test_insignificant_commit_slowdown_is_not_reported_as_a_cost() -> None:
     local = [
         b
-        for b in sample(QUORUM).blocks_of(QuorumCommitBlock)
+        for b in sample(QUORUM)._blocks_of(QuorumCommitBlock)
         if b.comparison_group_key == quorum.BASELINE_SETTING and b.round < 3
     ]
     times = (1.0, 1.03, 0.97)
@@ -173,7 +173,7 @@ def test_insignificant_commit_slowdown_is_not_reported_as_a_cost() -> None:
 
 def test_commit_cost_is_inconclusive_after_two_rounds() -> None:
     run = sample(
-        QUORUM, [block for block in sample(QUORUM).blocks_of(QuorumCommitBlock) if block.round < 2], expect_times=2
+        QUORUM, [block for block in sample(QUORUM)._blocks_of(QuorumCommitBlock) if block.round < 2], expect_times=2
     )
     assert run.answer.says == "Inconclusive."
     assert {row.change for row in run.answer.rows} == {None}
@@ -221,7 +221,7 @@ def test_sync_commit_slowdown_is_claimed_only_when_significant_and_ten_percent(
 
 def attempts(**facts: Any) -> Run:
     """Build a run from the sample's first set-up, which crashed, with these fields overridden."""
-    return sample(CRASH, [sample(CRASH).blocks_of(PromotionAttemptBlock)[0].with_changes(**facts)])
+    return sample(CRASH, [sample(CRASH)._blocks_of(PromotionAttemptBlock)[0].with_changes(**facts)])
 
 
 def test_crash_cause_is_named_only_when_the_log_shows_it() -> None:

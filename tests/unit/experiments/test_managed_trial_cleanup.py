@@ -49,7 +49,7 @@ def test_failed_cluster_setup_is_retried_unless_its_parallel_worker_has_ended(
     with pytest.raises(ClusterError, match="to be healthy"):
         runner._run_trial(P, 0, P.combinations[0], run, lane, recreate)
     assert recreate.asked == attempts
-    assert len(run.events_of(events.TrialSetupFailed)) == attempts - 1
+    assert len(run._events_of(events.TrialSetupFailed)) == attempts - 1
 
 
 def test_failed_removal_of_one_cluster_does_not_stop_removal_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 def honest(make_run: MakeRun) -> Run:
     """A stall under both loads, 50 users, and two comparisons of a server with itself, each of three pairs."""
     run = make_run(rounds=8, workloads=("get-user",), host_cpu=a_host_cpu(others=0.9, idle=0.0))
-    closed, opened, users, _, *others = run.blocks_of(LoadBlock)
+    closed, opened, users, _, *others = run._blocks_of(LoadBlock)
     blocks = [
         closed.with_changes(arm="closed loop"),
         opened.with_changes(arm="open, constant rate", vus=None, offered_per_s=1000.0, arrival="constant"),
@@ -80,7 +80,7 @@ def test_summary_claims_coordinated_omission_only_when_the_closed_loop_hid_the_s
 
 def test_summary_is_inconclusive_when_no_stall_was_recorded(honest: Run) -> None:
     honest.record.events = None  # older runs did not count their events
-    honest.update(blocks=[b.with_changes(round=3) if b.arm == "A" else b for b in honest.blocks_of(LoadBlock)])
+    honest.update(blocks=[b.with_changes(round=3) if b.arm == "A" else b for b in honest._blocks_of(LoadBlock)])
     (honest.path / "events.jsonl").unlink()
     run = read_run(honest.path)
     assert re.search("Inconclusive.*No stall", run.answer.heading)
@@ -91,7 +91,7 @@ def test_summary_is_inconclusive_when_no_stall_was_recorded(honest: Run) -> None
 
 
 def test_violation_of_littles_law_gives_a_warning(honest: Run) -> None:
-    honest.update(blocks=[b.with_changes(vus=60.0) if b.arm == "50 users" else b for b in honest.blocks_of(LoadBlock)])
+    honest.update(blocks=[b.with_changes(vus=60.0) if b.arm == "50 users" else b for b in honest._blocks_of(LoadBlock)])
     assert re.search("Little's law.*17 %", str(read_run(honest.path).answer.doubts))
 
 

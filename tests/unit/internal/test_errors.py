@@ -35,7 +35,7 @@ def offered() -> Iterator[Remedy]:
         for call in ast.walk(ast.parse(text)) if "emedy(" in (text := file.read_text(encoding="utf-8")) else ():
             match call:
                 case ast.Call(
-                    ast.Name("Remedy") | ast.Attribute(attr="make_remedy"), [ast.Constant(str(verb)), *_], named
+                    ast.Name("Remedy") | ast.Attribute(attr="_make_remedy"), [ast.Constant(str(verb)), *_], named
                 ):
                     given = {
                         each.arg: each.value.value if isinstance(each.value, ast.Constant) else VALUES.get(each.arg, 2)

@@ -51,7 +51,7 @@ class FakeLab:
 
     def usage_between(self, from_ns: int, to_ns: int) -> Any:
         """Return the host CPU usage of the block that spans this interval."""
-        block = next(b for b in self.run.blocks_of(LoadBlock) if (b.warm_until_ns, b.to_ns) == (from_ns, to_ns))
+        block = next(b for b in self.run._blocks_of(LoadBlock) if (b.warm_until_ns, b.to_ns) == (from_ns, to_ns))
         return BUSY if self.disturbed(block) else QUIET
 
     def run_block(self, reads: PreparedLoad, planned: ScheduledBlock[ServingNodes]) -> LoadBlock:
@@ -128,7 +128,7 @@ def plan_of(
 
 def measured(lab: FakeLab, plan: list[ScheduledBlock], repeats: int = 2) -> list[LoadBlock]:
     measure_rounds(lab.reads, plan, repeats)
-    return lab.run.blocks_of(LoadBlock)
+    return lab.run._blocks_of(LoadBlock)
 
 
 def test_run_without_cpu_interference_executes_its_blocks_as_scheduled(lab: FakeLab) -> None:
@@ -179,7 +179,7 @@ def intervention_blocks(lab: FakeLab, plan: list[ScheduledBlock], **changes: Any
     lab.asked.clear()
     lab.shard_counts.clear()
     rerun_with_one_factor_changed(lab.reads, plan, ReadScaling.build(changes))
-    return [block for block in lab.run.blocks_of(LoadBlock) if block.intervention]
+    return [block for block in lab.run._blocks_of(LoadBlock) if block.intervention]
 
 
 def test_each_bottleneck_probing_round_changes_one_factor(lab: FakeLab) -> None:

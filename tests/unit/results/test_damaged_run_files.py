@@ -121,7 +121,7 @@ def test_resumed_run_records_new_digests_for_repeated_blocks(tmp_path: Path) -> 
     for table_of in (0, 1):
         readback.record_rows(run, table_of, "promoted", "pg2", keys, keys)
     run.set_status("failed", "interrupted")
-    run.delete_unfinished_block_files()
+    run._delete_unfinished_block_files()
     assert run.record.digests == {}
     readback.record_rows(run, 0, "promoted", "pg2", keys + 1, keys)
     run.record_blocks(a_trial())
@@ -236,18 +236,18 @@ def test_truncated_last_event_is_skipped_and_reported(tmp_path: Path) -> None:
     whole = file.read_bytes()
     second = whole.index(b"\n") + 1
     file.write_bytes(whole[:-1])
-    assert [stall.from_ns for stall in run.events_of(ServerStalled)] == [1, 2], "the last event lacks only its newline"
+    assert [stall.from_ns for stall in run._events_of(ServerStalled)] == [1, 2], "the last event lacks only its newline"
     assert completeness.find_missing_or_damaged_data(run) == cut_off
     for end in range(second + 1, len(whole) - 1):
         file.write_bytes(whole[:end])
-        assert [stall.from_ns for stall in run.events_of(ServerStalled)] == [1], end
+        assert [stall.from_ns for stall in run._events_of(ServerStalled)] == [1], end
         torn = "events.jsonl ends in the middle of a line: its last event is lost"
         assert completeness.find_missing_or_damaged_data(run) == [*cut_off, torn], end
     for left, kept in ((whole[:-2], [1, 3]), (whole[:-1], [1, 2, 3])):
         file.write_bytes(left)
         with run.hold_lock():
             run.record_event(ServerStalled(node="pg1", from_ns=3, to_ns=4))
-        assert [stall.from_ns for stall in run.events_of(ServerStalled)] == kept, "a resumed run starts a new line"
+        assert [stall.from_ns for stall in run._events_of(ServerStalled)] == kept, "a resumed run starts a new line"
     file.write_bytes(whole[: second - 5] + b"\n" + whole[second:])
     with pytest.raises(RunUnreadable, match="line 1"):
         run.events()

@@ -101,7 +101,7 @@ def test_failed_requests_are_listed_and_fail_the_run(make_run: Callable[..., Run
 
 def test_failover_time_series_includes_transactions_acknowledged_after_the_fault() -> None:
     run = labkit.open_run(KEPT_ALL)
-    (trial,) = run.blocks_of(BuiltinFailoverBlock)
+    (trial,) = run._blocks_of(BuiltinFailoverBlock)
     requests, seconds = run.requests(), run.per_second()
     assert requests["outcome"].value_counts().to_dict() == {name: n for name, n in trial.transactions.items() if n}
     assert trial.new in set(requests.loc[requests["phase"] == "after the fault", "node"])

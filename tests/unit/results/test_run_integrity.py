@@ -122,7 +122,7 @@ def test_parquet_files_of_an_unfinished_block_are_reported_and_not_read(tmp_path
         assert not any("not listed" in problem for problem in completeness.find_missing_or_damaged_data(running)), (
             "still running"
         )
-    run.delete_unfinished_block_files()
+    run._delete_unfinished_block_files()
     assert not run.has_table("survivors", 1)
 
 
@@ -158,7 +158,7 @@ def with_events(root: Path) -> Run:
 @pytest.mark.parametrize("what", ["a line less", "another line", "the last line cut off", "one more line", "no file"])
 def test_modified_events_file_is_reported_as_damaged(what: str, tmp_path: Path) -> None:
     run = with_events(tmp_path)
-    assert [stall.from_ns for stall in read_run(run.path).events_of(ServerStalled)] == [1, 2, 3]
+    assert [stall.from_ns for stall in read_run(run.path)._events_of(ServerStalled)] == [1, 2, 3]
     assert completeness.find_missing_or_damaged_data(run) == []
     file = run.path / "events.jsonl"
     first, second, third = file.read_bytes().splitlines(keepends=True)
@@ -175,7 +175,7 @@ def test_modified_events_file_is_reported_as_damaged(what: str, tmp_path: Path) 
     (problem,) = completeness.find_missing_or_damaged_data(damaged)
     assert problem.startswith(f"{file} {how}")
     with pytest.raises(RunDamaged):
-        damaged.events_of(ServerStalled)
+        damaged._events_of(ServerStalled)
     with pytest.raises(RunDamaged):
         findings.load_step_times(damaged)
     done = invoke("audit", str(run.path))
@@ -204,7 +204,7 @@ def test_events_of_a_killed_run_are_verified_up_to_its_last_block(tmp_path: Path
     run.record_blocks(a_trial())
     run.record_event(ServerStalled(node="pg1", from_ns=2, to_ns=3))
     killed = read_run(run.path)
-    assert [stall.from_ns for stall in killed.events_of(ServerStalled)] == [1, 2], "later events are read as well"
+    assert [stall.from_ns for stall in killed._events_of(ServerStalled)] == [1, 2], "later events are read as well"
     file = run.path / "events.jsonl"
     file.write_bytes(file.read_bytes().splitlines(keepends=True)[1])
     with pytest.raises(RunDamaged, match=r"events.jsonl .*sha256"):

@@ -53,8 +53,8 @@ def test_records_contain_no_local_paths(make_run: Callable[..., Run]) -> None:
 
 def test_sample_keeps_only_the_files_needed_for_its_figures(make_run: Callable[..., Run], tmp_path: Path) -> None:
     run = make_run(rounds=1)
-    run.save_log("pg1", "/home/somebody")
-    (run.derived_folder / "report.html").write_text("")
+    run._save_log("pg1", "/home/somebody")
+    (run._derived_folder / "report.html").write_text("")
     (run.path / ".driven").touch()
     kept = samples.copy_as_sample(run, tmp_path / "sample")
     assert sorted(path.name for path in kept.iterdir()) == ["ops", "run.json", "samples"]
@@ -63,7 +63,7 @@ def test_sample_keeps_only_the_files_needed_for_its_figures(make_run: Callable[.
     assert frames.resources(read_run(kept)).equals(frames.resources(run))
     before = samples.size_bytes(kept)
     assert before == sum(path.stat().st_size for path in kept.rglob("*.*") if path.is_file())
-    read_run(kept).derived_folder.joinpath("report.html").write_text("drawn again")
+    read_run(kept)._derived_folder.joinpath("report.html").write_text("drawn again")
     assert samples.size_bytes(kept) == before
 
 

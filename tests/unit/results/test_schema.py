@@ -91,7 +91,7 @@ def test_events_round_trip(
     ]
     for event in noted:
         run.record_event(event)
-    found = run.events_of(Event)
+    found = run._events_of(Event)
     assert [event.with_changes(t_ns=0, kind=event.kind) for event in noted] == [
         event.with_changes(t_ns=0) for event in found
     ]
@@ -199,7 +199,7 @@ def test_damaged_event_error_names_the_line_and_field(run: Run, line: str, messa
     run.record_event(event_types.build_event("detected", node="pg1", reason="gone"))
     file = run.path / "events.jsonl"
     file.write_text(file.read_text(encoding="utf-8") + line + "\n", encoding="utf-8")
-    for read in (run.events, lambda: run.events_of(trial_events.FaultInjected)):
+    for read in (run.events, lambda: run._events_of(trial_events.FaultInjected)):
         with pytest.raises(RunUnreadable, match=message) as caught:
             read()
         assert str(file) in str(caught.value)
@@ -207,7 +207,7 @@ def test_damaged_event_error_names_the_line_and_field(run: Run, line: str, messa
 
 def test_damaged_summary_error_explains_how_to_regenerate_it(run: Run) -> None:
     assert run.summary() is None
-    file = run.derived_folder / "summary.json"
+    file = run._derived_folder / "summary.json"
     file.write_text('{"id": "x"}', encoding="utf-8")
     with pytest.raises(RunUnreadable, match=r"summary\.json .*path is missing; .*labkit.report.* makes it again"):
         run.summary()
@@ -252,12 +252,12 @@ def test_recorded_runs_load_and_serialize_unchanged(path: Path) -> None:
     )
     assert not run.record.model_extra
     assert not any(block.model_extra for block in run.blocks)
-    assert all(type(event) is event_types.map_kinds_to_event_classes()[event.kind] for event in run.events_of(Event))
+    assert all(type(event) is event_types.map_kinds_to_event_classes()[event.kind] for event in run._events_of(Event))
 
 
 def test_wal_position_event_of_an_old_release_without_roles_defaults_to_replica() -> None:
     (run,) = (read_run(path) for path in OLDER if path.is_relative_to(lists.FOLDER / "b53947b"))
-    (survey,) = run.events_of(trial_events.WalPositionsRead)
+    (survey,) = run._events_of(trial_events.WalPositionsRead)
     assert survey.primary_lsn is None
     assert {survivor.name: survivor.role for survivor in survey.survivors} == {"pg2": "replica", "pg3": "replica"}
 
@@ -269,9 +269,11 @@ def test_blocks_are_not_revalidated_on_append_or_read(run: Run) -> None:
     run.record_blocks(blocks[-1])
     run.set_status("measured")
     assert all(known is block for known, block in zip(run.blocks, blocks, strict=True))
-    assert all(known is block for known, block in zip(run.blocks_of(BuiltinFailoverBlock), blocks, strict=True))
+    assert all(known is block for known, block in zip(run._blocks_of(BuiltinFailoverBlock), blocks, strict=True))
     again = read_run(run.path)
-    assert all(known is block for known, block in zip(again.blocks, again.blocks_of(BuiltinFailoverBlock), strict=True))
+    assert all(
+        known is block for known, block in zip(again.blocks, again._blocks_of(BuiltinFailoverBlock), strict=True)
+    )
 
 
 def test_every_experiment_has_a_block_type() -> None:

@@ -112,4 +112,4 @@ def test_control_characters_in_messages_are_escaped_on_reading(run: Run) -> None
     run.set_status("failed", f"the server said\n{CLEAR}")
     again = read_run(run.path)
     assert again.problem == "the server said\n\\x1b[2J"
-    assert again.events_of(events.SamplerFailed)[0].reason == r"\x1b[2J"
+    assert again._events_of(events.SamplerFailed)[0].reason == r"\x1b[2J"

@@ -66,7 +66,7 @@ class AttachedNode(Node):
     def _append_options(self, options: str | int) -> str:
         return f"{conninfo_to_dict(self._dsn).get('options') or os.environ.get('PGOPTIONS', '')} {options}".strip()
 
-    def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
+    def _own_conninfo(self, user: User = "admin", **options: str | int) -> str:
         """Return `conninfo` with labkit's application_name. It does not require SCRAM: the server's owner chooses."""
         return self.conninfo(user, **{"application_name": "labkit"} | options)
 
@@ -86,7 +86,7 @@ class AttachedNode(Node):
         """
         if isinstance(error.__cause__, psycopg.errors.ConnectionTimeout):
             return False
-        return bool(_TLS_FAILURE.search(str(error.__cause__))) or _ping(self.own_conninfo()) == psycopg.pq.Ping.OK
+        return bool(_TLS_FAILURE.search(str(error.__cause__))) or _ping(self._own_conninfo()) == psycopg.pq.Ping.OK
 
     def reload(self) -> None:
         """Raise ClusterError: labkit does not reload an attached server."""

@@ -162,15 +162,15 @@ class AttachProvider:
                         )
                     connections.append(connection)
                     facts[node.name] = server
-                    node.application_name = server.application_name or node.name
+                    node._application_name = server.application_name or node.name
             for duplicates in _find_duplicate_nodes(tags, connections):
                 problems.append(_describe_duplicates(duplicates))
                 for node in duplicates[1:]:
                     facts.pop(node.name, None)
-        name_counts = Counter(node.application_name for node in nodes)
+        name_counts = Counter(node._application_name for node in nodes)
         for node in nodes:
-            if name_counts[node.application_name] > 1:
-                node.application_name = None
+            if name_counts[node._application_name] > 1:
+                node._application_name = None
         version = next((server.version.split()[0] for server in facts.values()), "unknown")
         cluster = AttachedCluster(name, self.name, [*nodes], binaries="", version=version)
         cluster.problems, cluster.refused_logins = problems, refused_logins
@@ -260,7 +260,7 @@ def _find_lag_problems(cluster: Cluster) -> list[str]:
     diverged = find_diverged_replicas(primary, replicas)
     target, problems = primary.lsn().flushed or 0, []
     for node in replicas:
-        with node.own_session() as connection:
+        with node._own_session() as connection:
             if node in diverged:
                 reason = f"it has replayed WAL that {primary.name} never had"
             else:
@@ -287,14 +287,14 @@ class AttachedCluster(Cluster):
     refused_logins: Sequence[str] = ()
 
     @property
-    def stopped_error(self) -> ClusterError:
+    def _stopped_error(self) -> ClusterError:
         return ClusterError("; ".join(self.problems))
 
-    def check_may_be_changed(self, verb: Operation) -> None:
+    def _check_may_be_changed(self, verb: Operation) -> None:
         """Raise ClusterError: labkit does not change the roles of attached servers."""
         refuse_operation(f"cluster {self.name}", verb)
 
-    def find_non_replicating_nodes(self) -> dict[str, ClusterError]:
+    def _find_non_replicating_nodes(self) -> dict[str, ClusterError]:
         """Return an empty dict: labkit does not check which upstream or WAL archive an attached replica uses."""
         return {}
 
@@ -330,7 +330,7 @@ class AttachedCluster(Cluster):
 
 
 def _read_wal_receiver_status(replica: Node) -> str:
-    with contextlib.suppress(ClusterError), replica.own_session() as connection:
+    with contextlib.suppress(ClusterError), replica._own_session() as connection:
         row = connection.execute("SELECT status FROM pg_stat_wal_receiver").fetchone()
         return "disconnected" if row is None else row[0] or "unknown"
     return "unknown"

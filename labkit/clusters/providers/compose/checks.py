@@ -320,7 +320,7 @@ def _inspect_entrypoint(control: ServerControlWithFiles, *, is_replica: bool) ->
 def _inspect_server(node: Node, roles: Mapping[Node, sql.Role | None]) -> Iterator[Problem]:
     control = get_control(node)
     replicas = [other for other, role in roles.items() if role == "replica"]
-    with node.own_session() as connection:
+    with node._own_session() as connection:
         if connection.info.parameter_status("is_superuser") != "on":
             problem = f"the role {connection.info.user} is not a superuser, so it cannot promote or configure"
             remedy = "pass a superuser as `user` and `password` to `labkit.compose()`"
@@ -404,7 +404,7 @@ def _inspect_missing_password(follower: Node, candidate: Node, keywords: dict[st
 
     If both demand one, a streaming replica must have it from its entrypoint, whose variables the probe does not get.
     """
-    with contextlib.suppress(ClusterError), follower.own_session() as connection:
+    with contextlib.suppress(ClusterError), follower._own_session() as connection:
         if sql.read_upstream_address(connection) is None:
             return  # A probe of an upstream that is down could only time out.
     if not replication_access.probe_login(get_control(follower), keywords):

@@ -66,8 +66,6 @@ class ComposeCluster(Cluster):
         database: the database that `sql`, SQL workloads and audits use.
     """
 
-    _UNLISTED = ("connect_to_separate_servers", "describe_hindered_containers")
-
     def __init__(
         self, source: ProjectEngine, project: str, nodes: list[ComposeNode], *, database: str, image: str, version: str
     ) -> None:
@@ -100,7 +98,7 @@ class ComposeCluster(Cluster):
             f"containers: {', '.join(containers) or 'none'}>"
         )
 
-    def describe_hindered_containers(self) -> list[str]:
+    def _describe_hindered_containers(self) -> list[str]:
         """Return a sentence for each container that is frozen or has a CPU limit, with the call that undoes it."""
         sentences = []
         for node in self._compose_nodes:
@@ -113,7 +111,7 @@ class ComposeCluster(Cluster):
         frozen = [name for name, container in self.containers.items() if container.is_paused()]
         return [*sentences, *(f"{name} is frozen; `.containers[{name!r}].start()` resumes it." for name in frozen)]
 
-    def connect_to_separate_servers(self) -> Iterator[tuple[str, sql.Connection]]:
+    def _connect_to_separate_servers(self) -> Iterator[tuple[str, sql.Connection]]:
         """Yield the name of each server outside the cluster that also has `database`, and a connection to close."""
         others = self._compose_nodes[0].control.list_other_containers(self.nodes)
         return separate_servers.connect_to_separate_servers(
@@ -156,17 +154,17 @@ class ComposeCluster(Cluster):
 
     def node(self, name: str | Node) -> Node:
         """Return the node of that name. Raises ClusterError if there is none, BadInput for another cluster's node."""
-        if isinstance(name, Node) and any(name.identity == node.identity for node in self.nodes):
+        if isinstance(name, Node) and any(name._identity == node._identity for node in self.nodes):
             name = name.name
         return super().node(name)
 
-    def make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
+    def _make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
         """Return the way to do by hand, or from Python, what the labkit command `verb` does on other clusters."""
         if verb in _REMEDIES:
             return make_text_remedy(_REMEDIES[verb].format(node=arguments.get("node", "NODE")))
-        return super().make_remedy(verb, effect, **arguments)
+        return super()._make_remedy(verb, effect, **arguments)
 
-    def check_may_be_changed(self, verb: Operation) -> None:
+    def _check_may_be_changed(self, verb: Operation) -> None:
         """Raise ClusterError: this operation needs more control over the servers than labkit has in a project."""
         if verb != Operation.FAILOVER:
             raise ClusterError(f"cluster {self.name} belongs to your Compose project, so it cannot be {verb} from here")
@@ -339,7 +337,7 @@ class ComposeCluster(Cluster):
 
     def _is_already_undone(self) -> bool:
         """Return whether the cluster has a primary, and its timeline began before the last undo."""
-        with contextlib.suppress(ClusterError), (primary := self.primary()).own_session() as connection:
+        with contextlib.suppress(ClusterError), (primary := self.primary())._own_session() as connection:
             promoted_at = read_promotion_time(replication.get_control(primary), sql.read_newest_timeline(connection))
             return promoted_at < self._records.read_undo_time()
         return False
@@ -353,7 +351,7 @@ class ComposeCluster(Cluster):
             control = ServerControlWithFiles(self._engine, self.name, name, server, first.control.list_secrets())
             control.container()  # raises if it has been removed
             node = OperableNode(control, first._login, self.database)
-            node.cluster_nodes = self.nodes
+            node._cluster_nodes = self.nodes
             self._compose_nodes.append(node)
             self.nodes.append(node)
         self.nodes.sort(key=lambda node: node.name)
@@ -367,7 +365,7 @@ class ComposeCluster(Cluster):
             remedy=[
                 make_text_remedy("if it was a replica, start or resume it, and call its `repoint(stack.primary())`"),
                 make_text_remedy(checks.GO_BACK),
-                self.make_remedy("rebuild", node=name),
+                self._make_remedy("rebuild", node=name),
             ],
         )
 

@@ -98,7 +98,7 @@ def compose(
         return ComposeCluster(source, name, found, database=database, image=image, version=saved["version"])
     control, login, first_database = _log_in(controls, _apply_arguments(mentioned, user, password), database)
     primaries.warn_about_several_primaries(ComposeNode(each, login, first_database) for each in controls)
-    with ComposeNode(control, login, first_database).own_session() as connection:
+    with ComposeNode(control, login, first_database)._own_session() as connection:
         version = _check_version(connection)
         query = "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1"
         databases = [row[0] for row in connection.execute(query)]
@@ -129,7 +129,7 @@ def _print_problems(cluster: ComposeCluster, containers: Mapping[str, Container]
     """Print what an earlier process has left behind, the servers that are not nodes, and what stops a failover."""
     nodes = cluster.nodes
     dropped = checks.find_dropped_nodes(nodes, containers)
-    for sentence in (*cluster.describe_hindered_containers(), *disconnection.describe_leftovers(nodes), *dropped):
+    for sentence in (*cluster._describe_hindered_containers(), *disconnection.describe_leftovers(nodes), *dropped):
         print_notice(str(sentence), in_hand_in=True)
     if left_out := sorted(set(separate) - {problem.node for problem in dropped}):
         print_notice(f"Left out of the cluster: {describe_separate_servers(left_out)} ({REPLICA_ADVICE}).")
@@ -246,7 +246,7 @@ def _choose_database(
     """Return the application's database. POSTGRES_DB decides only if no database has tables. Raises BadInput."""
     filled = []
     for name in databases:
-        with contextlib.suppress(ClusterError), ComposeNode(control, login, name).own_session() as connection:
+        with contextlib.suppress(ClusterError), ComposeNode(control, login, name)._own_session() as connection:
             if sql.fetch_row(connection, _HAS_TABLES)[0]:
                 filled.append(name)
     candidates = filled or [name for name in databases if name not in _MAINTENANCE_DATABASES] or databases
@@ -274,11 +274,11 @@ def _inspect_nodes(nodes: Sequence[ComposeNode]) -> None:
                 connection.execute(sql.PIN_SEARCH_PATH)
                 for conninfo, cluster_name in connection.execute(query):
                     name = conninfo_to_dict(conninfo or "").get("application_name")
-                    node.application_name = str(name or cluster_name or "walreceiver")
+                    node._application_name = str(name or cluster_name or "walreceiver")
         except ClusterError as error:
             if not node.is_frozen():
                 print_notice(" ".join(str(error).split()), in_hand_in=True)
-    name_counts = Counter(node.application_name for node in nodes)
+    name_counts = Counter(node._application_name for node in nodes)
     for node in nodes:
-        if name_counts[node.application_name] > 1:
-            node.application_name = None
+        if name_counts[node._application_name] > 1:
+            node._application_name = None

@@ -21,7 +21,7 @@ _FOLLOWERS = "SELECT application_name, state, sync_state FROM pg_stat_replicatio
 def describe_failover(promoted: Node, executed: Sequence[tuple[str, Any, Any]]) -> str:
     """Return masked Markdown: the `executed` statements, each a node's name, a query and its values, and the log."""
     lines = []
-    with promoted.own_session() as connection:
+    with promoted._own_session() as connection:
         for name, statements in itertools.groupby(executed, lambda statement: statement[0]):
             lines += [f"-- {name}", *(_format_statement(connection, query, params) for _, query, params in statements)]
         followers = [f"--   {', '.join(row)}" for row in connection.execute(_FOLLOWERS)]

@@ -30,15 +30,15 @@ class ComposeNode(AttachedNode):
 
     def __init__(self, control: ServerControl, login: Login, database: str) -> None:
         super().__init__(control.name, make_conninfo(user=login.user, password=login.password, dbname=database))
-        self.control, self.peer = control, (control.name, control.server.port)
+        self.control, self._peer = control, (control.name, control.server.port)
         self._login = login
         self._update_address()
 
     @property
-    def identity(self) -> Hashable:
+    def _identity(self) -> Hashable:
         return self.control.cluster, self.name
 
-    def list_client_addresses(self) -> list[str]:
+    def _list_client_addresses(self) -> list[str]:
         """Return the container's IP addresses, which identify a replica even if it has no application_name."""
         return self.control.list_ip_addresses()
 
@@ -62,9 +62,9 @@ class ComposeNode(AttachedNode):
         address: dict[str, str | int] = {"host": self.host, "port": self.port}
         return super().conninfo(user, **address | options)
 
-    def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
+    def _own_conninfo(self, user: User = "admin", **options: str | int) -> str:
         """Return `conninfo()`, plus keywords that override the PG* environment variables."""
-        keywords = conninfo_to_dict(super().own_conninfo(user, **options))
+        keywords = conninfo_to_dict(super()._own_conninfo(user, **options))
         return make_conninfo("", **sql.build_pg_env_overrides() | keywords)
 
     def connect(self, user: User = "admin", **kwargs: Any) -> sql.Connection:

@@ -64,7 +64,7 @@ class OperableNode(ComposeNode):
         if hazard is None or hazard.action != entrypoints.EMPTIES or not control.has_standby_signal():
             return hazard
         sources = [
-            replication.get_control(node) for node in self.cluster_nodes if query_role_or_none(node) == "primary"
+            replication.get_control(node) for node in self._cluster_nodes if query_role_or_none(node) == "primary"
         ]
         hosts = entrypoints.list_mentioned_hosts(control.container())
         if not any(not source.has_timeline(2) or hosts & list_host_names(source.container()) for source in sources):
@@ -78,14 +78,14 @@ class OperableNode(ComposeNode):
         self._warn_unless_following()
 
     def _warn_unless_following(self) -> None:
-        if primaries.warn_about_several_primaries(self.cluster_nodes) or query_role_or_none(self) != "replica":
+        if primaries.warn_about_several_primaries(self._cluster_nodes) or query_role_or_none(self) != "replica":
             return
-        with self.own_session() as connection:  # Only a privileged role sees this setting.
+        with self._own_session() as connection:  # Only a privileged role sees this setting.
             row = connection.execute("SELECT setting FROM pg_settings WHERE name = 'primary_conninfo'").fetchone()
         conninfo = row[0] if row else None
         named = replication.find_upstream(self, conninfo or "")
         stopped = named if named and not named.control.running() else None
-        has_primary = stopped and any(query_role_or_none(node) == "primary" for node in self.cluster_nodes)
+        has_primary = stopped and any(query_role_or_none(node) == "primary" for node in self._cluster_nodes)
         if (conninfo == "" or has_primary) and not managers.find_manager([self]):
             upstream = f"{stopped.name}, which is down" if stopped else "no primary"
             remedy = "`repoint(stack.primary())` makes it follow the primary"
@@ -103,9 +103,9 @@ class OperableNode(ComposeNode):
         """
         for name in settings if isinstance(settings, Mapping) else ():
             if task := _MANAGED_SETTINGS.get(str(name).strip().lower()):
-                managers.check_unmanaged(self.cluster_nodes, task)
+                managers.check_unmanaged(self._cluster_nodes, task)
         if restart:
-            managers.check_unmanaged(self.cluster_nodes, "restart")
+            managers.check_unmanaged(self._cluster_nodes, "restart")
             self._check_may_restart()
         with replication.hide_passwords():
             messages = reconfiguration.configure_node(self, settings, restart=restart)
@@ -116,7 +116,7 @@ class OperableNode(ComposeNode):
 
     def _list_discarded_settings(self, settings: Mapping[str, reconfiguration.SettingValue]) -> list[str]:
         query = "SELECT lower(name) FROM pg_file_settings WHERE sourcefile LIKE '%/postgresql.auto.conf'"
-        with self.own_session() as connection:
+        with self._own_session() as connection:
             kept = {name for (name,) in connection.execute(query)}
         values, _ = reconfiguration.format_settings(settings)
         return [name for name, value in values.items() if value and name not in kept]
@@ -126,11 +126,11 @@ class OperableNode(ComposeNode):
 
         Raises Declined under an HA manager, ClusterError if the preflight checks find a problem, and WaitTimeout.
         """
-        managers.check_unmanaged(self.cluster_nodes, "promotion")
-        controls = [replication.get_control(node) for node in self.cluster_nodes]
-        primaries.warn_about_several_primaries(self.cluster_nodes)
+        managers.check_unmanaged(self._cluster_nodes, "promotion")
+        controls = [replication.get_control(node) for node in self._cluster_nodes]
+        primaries.warn_about_several_primaries(self._cluster_nodes)
         records.StackRecords.of(controls[0]).check_no_undo_is_unfinished()
-        with self.own_session() as connection:
+        with self._own_session() as connection:
             timeline = sql.read_newest_timeline(connection)
         # A primary that an earlier `promote()` replaced lacks standby.signal too, but is on an older timeline.
         unfenced = [control for control in controls if not control.has_standby_signal()]
@@ -140,11 +140,11 @@ class OperableNode(ComposeNode):
         Node.promote(self, deadline_s)
         if len(former) == 1:
             records.record_promotion(controls, former[0], timeline)
-        primaries.warn_about_several_primaries(self.cluster_nodes)
-        for node in self.cluster_nodes:
+        primaries.warn_about_several_primaries(self._cluster_nodes)
+        for node in self._cluster_nodes:
             if query_role_or_none(node) is None and not replication.get_control(node).has_standby_signal():
                 primaries.warn_about_return(node, is_fenced=False)
-        checks.warn_about_restarts(self, self.cluster_nodes)
+        checks.warn_about_restarts(self, self._cluster_nodes)
 
     def repoint(self, to: Node | str, deadline_s: float = 30.0) -> None:
         """Make this replica stream from `to`, and wait until it does. Only the address in primary_conninfo changes.
@@ -153,23 +153,23 @@ class OperableNode(ComposeNode):
         ClusterError if this node is a primary or has WAL that `to` lacks, and WaitTimeout.
         """
         to = self._resolve_upstream(to)
-        if to.identity not in {node.identity for node in self.cluster_nodes} - {self.identity}:
+        if to._identity not in {node._identity for node in self._cluster_nodes} - {self._identity}:
             raise BadInput(f"to: {to!r} is not another node of this cluster, such as `stack.primary()`")
-        managers.check_unmanaged(self.cluster_nodes, "upstream")
+        managers.check_unmanaged(self._cluster_nodes, "upstream")
         if self.role() == "primary":
             remedy = make_text_remedy(replication.REBUILD_ADVICE.format(node=self.name))
             raise ClusterError("a primary cannot be repointed", node=self.name, remedy=remedy)
         Node.repoint(self, to, deadline_s)
-        replication.read_standby_names([node for node in self.cluster_nodes if node.control.running()])
+        replication.read_standby_names([node for node in self._cluster_nodes if node.control.running()])
 
-    def repoint_without_waiting(
+    def _repoint_without_waiting(
         self, to: Node, connection: sql.Connection, source: sql.Connection | None = None
     ) -> None:
-        with contextlib.nullcontext(source) if source else to.own_session() as upstream:
+        with contextlib.nullcontext(source) if source else to._own_session() as upstream:
             replication.point_replica_at(self, to, connection, upstream)
 
-    def wait_following(
+    def _wait_following(
         self, to: Node, connection: sql.Connection, deadline_s: float = 30.0, source: sql.Connection | None = None
     ) -> None:
-        with contextlib.nullcontext(source) if source else to.own_session() as upstream:
+        with contextlib.nullcontext(source) if source else to._own_session() as upstream:
             replication.wait_until_following(self, to, connection, upstream, deadline_s)

@@ -20,7 +20,7 @@ def describe_several_primaries(nodes: Iterable[Node]) -> ClusterError | None:
     """Return, without raising it, an error that names the primaries; None unless several nodes respond as one."""
     nodes, timelines = list(nodes), {}
     for node in nodes:
-        with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2) as connection:
             if sql.read_role(connection) == "primary":
                 timelines[node.name] = sql.read_primary_timeline(connection)
     if len(timelines) < 2:

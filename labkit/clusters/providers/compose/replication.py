@@ -57,12 +57,12 @@ def is_set_on_command_line(connection: sql.Connection, name: str) -> bool:
 
 
 def read_standby_names(nodes: Sequence[Node]) -> dict[str, str | None]:
-    """Map each node to its application_name as a replica, or None if it is unknown. Update `Node.application_name`."""
+    """Map each node to its application_name as a replica, or None if it is unknown. Update `Node._application_name`."""
     names = {node.name: _read_standby_name(node) for node in nodes}
     counts = Counter(name.lower() for name in names.values() if name)  # PostgreSQL ignores their case
     for node in nodes:
         if name := names[node.name]:
-            node.application_name = name if counts[name.lower()] == 1 else None
+            node._application_name = name if counts[name.lower()] == 1 else None
     return names
 
 
@@ -100,7 +100,7 @@ def apply_sync_setting(
         others = quote_standby_names([name for other, name in names.items() if other != node.name])
         node.configure(sync_replication.build_node_settings(setting, others))
 
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         streaming = list(_read_sync_states(replicas, connection))
         standbys = [node for node in nodes if node is not primary]
         available = streaming if wait else [node.name for node in standbys]
@@ -147,8 +147,8 @@ def _read_sync_states(replicas: Iterable[Node], primary: sql.Connection) -> dict
     rows = [row for row in sql.read_pg_stat_replication(primary) if row["state"] == "streaming"]
     states = {}
     for node in replicas:
-        if node.application_name:
-            matches = [row for row in rows if row["application_name"] == node.application_name]
+        if node._application_name:
+            matches = [row for row in rows if row["application_name"] == node._application_name]
         else:
             addresses = get_control(node).list_ip_addresses()
             matches = [row for row in rows if row["client_addr"] in addresses]
@@ -161,7 +161,7 @@ def _read_sync_states(replicas: Iterable[Node], primary: sql.Connection) -> dict
 
 
 def _has_wal_receiver(node: Node) -> bool:
-    with node.own_session() as connection:
+    with node._own_session() as connection:
         return sql.read_upstream_address(connection) is not None
 
 
@@ -197,7 +197,7 @@ def point_replica_at(node: Node, to: Node, connection: sql.Connection, source: s
 
 def _borrow_conninfo(node: Node) -> dict[str, str | int | None]:
     """Return another node's primary_conninfo for a replica that has none, such as a fenced old primary."""
-    for other in node.cluster_nodes:
+    for other in node._cluster_nodes:
         with contextlib.suppress(ClusterError):
             if keywords := conninfo_to_dict(other.settings(["primary_conninfo"])["primary_conninfo"]):
                 return keywords | {"application_name": node.name}
@@ -211,14 +211,14 @@ def _borrow_conninfo(node: Node) -> dict[str, str | int | None]:
 
 def find_upstream_address(to: Node) -> dict[str, str | int]:
     """Return the keywords `host` and `port` with which the project's other containers reach `to`."""
-    container, (service, port) = get_control(to).container(), to.peer
+    container, (service, port) = get_control(to).container(), to._peer
     if container.attrs["HostConfig"]["NetworkMode"] == "host":
         return {"host": "127.0.0.1", "port": port}
     if list(container.attrs["NetworkSettings"]["Networks"]) == ["bridge"]:  # Docker's default network has no DNS
         return {"host": get_control(to).last_addresses[0], "port": port}
     # The name of a scaled service resolves to any of its containers, and the further ones have no name of their own.
     labels = [
-        get_control(node).container().labels.get(SERVICE_LABEL) for node in to.cluster_nodes if node.control.running()
+        get_control(node).container().labels.get(SERVICE_LABEL) for node in to._cluster_nodes if node.control.running()
     ]
     is_scaled = labels.count(container.labels.get(SERVICE_LABEL)) > 1
     is_unique = service.lower() in list_host_names(container) and not is_scaled
@@ -228,7 +228,7 @@ def find_upstream_address(to: Node) -> dict[str, str | int]:
 def find_upstream(node: Node, primary_conninfo: str) -> Node | None:
     """Return the node that a replica's primary_conninfo names; None if it names none."""
     host = str(conninfo_to_dict(primary_conninfo).get("host")).lower()
-    for other in node.cluster_nodes:
+    for other in node._cluster_nodes:
         with contextlib.suppress(ClusterError):  # its container may have been removed
             control = get_control(other)
             if host in (*list_host_names(control.container()), *control.last_addresses):

@@ -81,7 +81,7 @@ def restore_replication_settings(stack: Cluster) -> bool:
 
 
 def _read_auto_conf(node: Node) -> dict[str, str | None]:
-    with node.own_session() as connection:
+    with node._own_session() as connection:
         return dict.fromkeys(_NAMES) | dict(connection.execute(_QUERY, [_NAMES]))
 
 

@@ -144,10 +144,10 @@ class DockerProvider:
             cluster_files.check_ownership(engine, name)
             cluster = self._build_cluster(engine, name)
             target = cluster.node(node)
-            primary = cluster.find_rebuild_source(node)
+            primary = cluster._find_rebuild_source(node)
             _get_container_server(target).stop_and_mark_for_rebuild()
             target.control.start()
-            target.wait_ready(READY_DEADLINE_S)
+            target._wait_ready(READY_DEADLINE_S)
             Cluster(name, self.name, [primary, target], binaries="", version="").wait_streaming(READY_DEADLINE_S)
 
     def remove_replicas(self, name: str) -> list[str]:
@@ -162,7 +162,7 @@ class DockerProvider:
                 engine.remove_container_and_volume(
                     _get_container_server(node).container(), f"labkit-{name}_{node.name}"
                 )
-            with primary.own_session() as connection:
+            with primary._own_session() as connection:
                 for node in replicas:
                     sql.drop_slot(connection, node.name)
             return [node.name for node in replicas]
@@ -191,7 +191,7 @@ class DockerProvider:
                 # Notice at once if the first node fails: the others would wait for it until their deadline.
                 for server in servers.values():
                     server.start()
-                cluster.nodes[0].wait_ready(READY_DEADLINE_S)
+                cluster.nodes[0]._wait_ready(READY_DEADLINE_S)
             startup_checks.start_all_nodes(cluster, READY_DEADLINE_S)
         cluster = self._build_cluster(engine, spec.name)  # the servers can now report their version
         server_exits.wait_streaming_or_exit(cluster, READY_DEADLINE_S)
@@ -272,7 +272,7 @@ def _warn_if_buffers_exceed_memory(cluster: Cluster, spec: ClusterSpec) -> None:
         return
     limit_name = "node_memory" if spec.node_memory else container_limits.MEMORY_VARIABLE
     for node in cluster.nodes:
-        with node.own_session() as connection:
+        with node._own_session() as connection:
             buffers, buffers_bytes = sql.fetch_row(connection, _SHARED_BUFFERS_QUERY)
         if buffers_bytes >= limit_bytes:
             log.warning(

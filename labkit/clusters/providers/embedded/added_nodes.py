@@ -40,8 +40,8 @@ def add_node(cluster: Cluster, name: str, *, initdb: bool) -> Node:
         if existing is None:
             _create_empty_node(recorded, name)
             refresh_nodes(cluster, recorded)
-            if isinstance(cluster.network, OnDemandRelays):
-                cluster.network.add_missing_relays()
+            if isinstance(cluster._network, OnDemandRelays):
+                cluster._network.add_missing_relays()
         node = cluster.node(name)
         if initdb:
             _ensure_initialized(recorded, node)
@@ -54,7 +54,7 @@ def lock_nodes(cluster: Cluster, operation: str) -> Iterator[ClusterState]:
     require_embedded_server(cluster.nodes[0], operation)
     clusters, provider = paths.clusters_folder(), EmbeddedProvider()
     is_managed = (state.get_cluster_folder(clusters, cluster.name) / "manager.json").exists()
-    if is_managed or cluster.network is None:
+    if is_managed or cluster._network is None:
         raise ClusterError(
             f"{operation} is not available: a cluster with an HA manager has a fixed set of nodes",
             remedy=make_text_remedy("use a cluster from `labkit.up(NAME)` without a manager"),
@@ -71,7 +71,7 @@ def refresh_nodes(cluster: Cluster, recorded: ClusterState) -> None:
     current = EmbeddedProvider().build_cluster(recorded, [node for node in recorded.nodes if node.ready]).nodes
     cluster.nodes[:] = [known.get((node.name, node.port), node) for node in current]
     for node in cluster.nodes:
-        node.cluster_nodes = cluster.nodes
+        node._cluster_nodes = cluster.nodes
 
 
 def _create_empty_node(recorded: ClusterState, name: str) -> None:

@@ -237,10 +237,10 @@ def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, binaries: Post
 def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: float) -> None:
     """Start a new primary, create labkit's roles and database, and stop it. Raises ClusterError, WaitTimeout."""
     primary.control.start()
-    primary.wait_ready(deadline_s, database="postgres")
-    with primary.own_session(dbname="postgres") as connection:
+    primary._wait_ready(deadline_s, database="postgres")
+    with primary._own_session(dbname="postgres") as connection:
         sql.create_database_and_roles(connection, DATABASE, passwords)
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         sql.grant_default_privileges(connection)
         app_privileges.grant_create(connection)
         app_privileges.grant_replication_connect(connection)
@@ -266,7 +266,7 @@ def configure_replicas(cluster: Cluster) -> None:
         server = get_embedded_server(node)
         server.write_file("standby.signal", "")
         server.write_file(
-            "postgresql.auto.conf", conf_files.render_settings(node.build_replication_settings(primary)), append=True
+            "postgresql.auto.conf", conf_files.render_settings(node._build_replication_settings(primary)), append=True
         )
 
 
@@ -276,13 +276,13 @@ def start_new_cluster(cluster: Cluster, deadline_s: float) -> None:
     primary, *replicas = cluster.nodes
     primary.start(deadline_s)
     # Create the slots first: a replica that finds no primary or no slot logs an error and waits before retrying.
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         for node in replicas:
             sql.create_slot(connection, node.name)
     for node in replicas:
         node.control.start()
     for node in replicas:
-        node.wait_ready(deadline_s)
+        node._wait_ready(deadline_s)
     server_exits.wait_streaming_or_exit(cluster, deadline_s)
     cluster.wait_for_catchup(deadline_s)  # otherwise a replica that is promoted now could be behind the others
 

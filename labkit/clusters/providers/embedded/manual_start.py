@@ -103,7 +103,7 @@ def recover_from_killed_configure(node: Node, deadline_s: float) -> None:
         server.update_auto_conf({name: values.get(name) for name in names})
         try:
             server.start()
-            node.wait_ready(deadline_s)
+            node._wait_ready(deadline_s)
         except ClusterError:
             server.stop()
             continue
@@ -190,7 +190,7 @@ def _prepare_files(
     conninfo = {**stored, **values}.get("primary_conninfo") or ""
     if is_first_start:
         # A base backup includes the postgresql.auto.conf of its source, which may be a replica with a slot.
-        others = [other for other in node.cluster_nodes if other.name != node.name]
+        others = [other for other in node._cluster_nodes if other.name != node.name]
         slots = {get_embedded_server(other).read_auto_conf().get("primary_slot_name") for other in others}
         if stored.get("primary_slot_name") in slots | {other.name for other in others}:
             changes["primary_slot_name"] = None
@@ -224,9 +224,9 @@ def find_upstream_by_port(node: Node, conninfo: str) -> Node | None:
     with contextlib.suppress(ProgrammingError):
         keywords = conninfo_to_dict(conninfo)
         host = str(keywords.get("host") or keywords.get("hostaddr") or "localhost")
-        local_nodes = node.cluster_nodes if host.startswith(("127.", "localhost", "/")) else ()
+        local_nodes = node._cluster_nodes if host.startswith(("127.", "localhost", "/")) else ()
         by_port = (other for other in local_nodes if str(other.port) == keywords.get("port"))
-        return topology.find_upstream(conninfo, node.cluster_nodes) or next(by_port, None)
+        return topology.find_upstream(conninfo, node._cluster_nodes) or next(by_port, None)
     return None
 
 
@@ -236,14 +236,14 @@ def _adapt_conninfo(node: Node, conninfo: str) -> str:
     if upstream is None:
         return conninfo
     keywords = conninfo_to_dict(conninfo)
-    if (name := keywords.get("application_name", node.name)) not in [other.name for other in node.cluster_nodes]:
+    if (name := keywords.get("application_name", node.name)) not in [other.name for other in node._cluster_nodes]:
         log.warning("%s streams as %r, not %r: labkit identifies a replica by its name", node.name, node.name, name)
-    if keywords.get("passfile") in [other.passfile for other in node.cluster_nodes]:
-        keywords["passfile"] = node.passfile
+    if keywords.get("passfile") in [other._passfile for other in node._cluster_nodes]:
+        keywords["passfile"] = node._passfile
     if keywords.get("password") == conninfo_to_dict(node.conninfo("replication"))["password"]:
         del keywords["password"]  # PostgreSQL logs primary_conninfo whenever it changes
-        keywords["passfile"] = node.passfile
-    host, port = upstream.replication_address
+        keywords["passfile"] = node._passfile
+    host, port = upstream._replication_address
     keywords.pop("hostaddr", None)
     keywords.update(host=host, port=port, application_name=node.name)
     return make_conninfo("", **keywords)
@@ -258,7 +258,7 @@ def _wait_for_role(node: Node, server: EmbeddedServer, deadline_s: float, read_n
             if "shutdown at recovery target" in read_new_log():
                 return True
             raise ClusterError("the server exited during startup", node=node.name, log_tail=server.log_tail())
-        with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2) as connection:
             if not is_recovery:
                 return True
             query = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_get_wal_replay_pause_state() = 'paused' ELSE true END"
@@ -326,7 +326,7 @@ def join_if_streaming(node: Node) -> bool:
     server = get_embedded_server(node)
     if not node.is_standalone or not (server.data_directory / "standby.signal").exists() or node.is_frozen():
         return not node.is_standalone
-    with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
+    with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2) as connection:
         conninfo = sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]
         upstream = find_upstream_by_port(node, conninfo)
         if upstream is None or upstream.is_standalone or not sql.has_wal_receiver(connection):
@@ -334,7 +334,7 @@ def join_if_streaming(node: Node) -> bool:
         changes = {}
         if conninfo_to_dict(adapted := _adapt_conninfo(node, conninfo)) != conninfo_to_dict(conninfo):
             changes["primary_conninfo"] = adapted
-        with upstream.own_session(connect_timeout=2) as source:
+        with upstream._own_session(connect_timeout=2) as source:
             # Query the upstream too: a WAL receiver reports `streaming` even before the upstream has accepted its slot.
             query = "SELECT FROM pg_stat_replication WHERE application_name = %s AND state IN ('catchup', 'streaming')"
             if not source.execute(query, (conninfo_to_dict(conninfo).get("application_name", node.name),)).rowcount:
@@ -347,5 +347,5 @@ def join_if_streaming(node: Node) -> bool:
             if changes:
                 sql.alter_system_and_reload(connection, changes)
             server.record_membership()
-            node.wait_following(upstream, connection, source=source)
+            node._wait_following(upstream, connection, source=source)
     return not node.is_standalone

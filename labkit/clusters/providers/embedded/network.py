@@ -59,7 +59,7 @@ class OnDemandRelays:
     def add_missing_relays(self) -> None:
         """Restart running relays with one more for a new node. Delays and partitions stay in effect."""
         if self._find_running_relays():
-            old_addresses = {node.name: node.addresses for node in self._nodes}
+            old_addresses = {node.name: node._addresses for node in self._nodes}
             self._start_relays(old_addresses, read_rules(self._folder))
 
     def remove(self) -> None:
@@ -84,7 +84,7 @@ class OnDemandRelays:
         if relays := self._find_running_relays():
             return relays
         self.remove()  # clean up after relays that have died
-        return self._start_relays({node.name: node.addresses for node in self._nodes}, TrafficRules())
+        return self._start_relays({node.name: node._addresses for node in self._nodes}, TrafficRules())
 
     def _start_relays(
         self, old_addresses: Mapping[str, Collection[tuple[str, int]]], rules: TrafficRules
@@ -98,8 +98,8 @@ class OnDemandRelays:
                 and upstream.name not in rules.cut
                 and not get_embedded_server(upstream).is_paused()
             ):
-                with replica.own_session() as connection:
-                    replica.wait_following(upstream, connection)
+                with replica._own_session() as connection:
+                    replica._wait_following(upstream, connection)
         return relays
 
     def _update_primary_conninfo(self, old_addresses: Mapping[str, Collection[tuple[str, int]]]) -> dict[Node, Node]:
@@ -139,6 +139,6 @@ def read_delays_ms(network: SupportsNetworkFaults | None) -> Mapping[str, float]
 
 
 def _is_streaming(node: Node) -> bool:
-    with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
+    with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2) as connection:
         return sql.has_wal_receiver(connection)
     return False

@@ -66,8 +66,8 @@ def remove_node(cluster: Cluster, node: Node | str) -> None:
                 _drop_slots(other, [pattern for owner, pattern in slots if owner == other.name])
             entry.ready = False  # the next `up` finishes an interrupted removal
             state.write_cluster_state(paths.clusters_folder(), recorded)
-            if cluster.network:
-                cluster.network.heal(name)
+            if cluster._network:
+                cluster._network.heal(name)
             delete_node_files(cluster, entry)
             recorded.nodes.remove(entry)
             state.write_cluster_state(paths.clusters_folder(), recorded)
@@ -95,8 +95,8 @@ def _check_removable(cluster: Cluster, target: Node, others: Sequence[Node]) -> 
     # Without a primary, a replica may hold the only copy of a commit, so `primary` may raise.
     if not target.is_standalone and not _is_promoted_added_node(cluster, target) and cluster.primary() is target:
         remedies = [make_text_remedy("`cluster.switchover()` promotes a replica first")] if cluster.replicas() else []
-        if isinstance(cluster.network, OnDemandRelays):  # `down` does not apply to a temporary cluster
-            remedies.append(cluster.make_remedy("down", "removes the whole cluster", purge=True))
+        if isinstance(cluster._network, OnDemandRelays):  # `down` does not apply to a temporary cluster
+            remedies.append(cluster._make_remedy("down", "removes the whole cluster", purge=True))
         raise Declined("the primary cannot be removed", node=target.name, remedy=remedies)
     for other in others:
         server = get_embedded_server(other)
@@ -134,8 +134,8 @@ def _list_slots_and_names(node: Node, *, start_if_stopped: bool = False) -> tupl
         return slots, names
     try:
         server.start()  # only a running server can list its subscriptions
-        node.wait_ready()
-        with node.own_session() as connection:
+        node._wait_ready()
+        with node._own_session() as connection:
             for subscription, conninfo, slot, table_slots in connection.execute(_SUBSCRIPTIONS_QUERY):
                 if publisher := find_upstream_by_port(node, conninfo):
                     names.add(str(conninfo_to_dict(conninfo).get("application_name", subscription)).lower())
@@ -167,12 +167,12 @@ def _remove_from_standby_names(nodes: Sequence[Node], removed: Collection[str], 
     for node, value in changes.items():
         server = get_embedded_server(node)
         if server.running():
-            with node.own_session() as connection:
+            with node._own_session() as connection:
                 sql.alter_system_and_reload(connection, {_STANDBY_NAMES: value})
         else:
             server.update_auto_conf({_STANDBY_NAMES: value})
     for node in enforcing:  # the removed node may be the only replica that has an acknowledged commit
-        with node.own_session() as connection:
+        with node._own_session() as connection:
             setting = sync_replication.read_sync_setting(connection)
             sync_replication.wait_until_enforced(node, connection, setting, _SYNC_DEADLINE_S)
 
@@ -184,7 +184,7 @@ def _quote(name: str) -> str:
 def _check_commits_complete(
     primary: Node, setting: SyncReplicationSetting, kept: Sequence[str], removed: Collection[str], target: str
 ) -> None:
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         connected = [name.lower() for name in sql.list_streaming_replicas(connection, 0)]
     allowed = {name.lower() for name in kept}
     if sum(name not in removed and bool(allowed & {name, "*"}) for name in connected) < setting.k:
@@ -203,5 +203,5 @@ def _drop_slots(node: Node, patterns: Sequence[str]) -> None:
         if not server.running():
             shutil.rmtree(server.data_directory / "pg_replslot" / slot)
             continue
-        with node.own_session() as connection:
+        with node._own_session() as connection:
             sql.drop_slot(connection, slot)

@@ -133,10 +133,10 @@ class EmbeddedProvider:
             recorded = self.read_state(name)
             cluster = self.build_cluster(recorded, recorded.nodes)
             target = get_embedded_server(cluster.node(node))
-            primary = cluster.find_rebuild_source(node)
+            primary = cluster._find_rebuild_source(node)
             account = server_account.choose_server_account()
             postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), account)
-            with primary.own_session() as connection:
+            with primary._own_session() as connection:
                 target.check_base_backup(connection)
             target.stop("immediate")
             # Delete the node's data, but keep its `ready` flag set in cluster.json, because `up` deletes nodes without
@@ -161,7 +161,7 @@ class EmbeddedProvider:
                 state.write_cluster_state(paths.clusters_folder(), recorded)
             for node in replicas:
                 server_account_files.kill_processes_and_delete_folder(node.folder)
-            with primary.own_session() as connection:
+            with primary._own_session() as connection:
                 for node in replicas:
                     sql.drop_slot(connection, node.name)
             recorded.nodes = [node for node in recorded.nodes if node not in replicas]
@@ -237,7 +237,7 @@ class EmbeddedProvider:
         """Take a base backup of the primary into each of `nodes`, start them, and wait until all of them stream."""
         primary = cluster.primary()
         if nodes:
-            with primary.own_session() as connection:
+            with primary._own_session() as connection:
                 for node in nodes:
                     sql.drop_slot(connection, node.name)
                     # Create all slots first: one backup's checkpoint may recycle WAL that another needs.
@@ -248,19 +248,19 @@ class EmbeddedProvider:
                 for node in nodes:
                     server_account_files.create_private_node_folder(node.folder, account)
                     creation.write_passfile(node, account, *login)
-                    with primary.own_session() as connection:
+                    with primary._own_session() as connection:
                         replica = cluster.node(node.name)
                         get_embedded_server(replica).take_base_backup(
-                            connection, replica.build_replication_settings(primary)
+                            connection, replica._build_replication_settings(primary)
                         )
             else:
-                host, port = primary.replication_address
+                host, port = primary._replication_address
                 creation.run_pg_basebackup(nodes, port, *login, postgres, account, host, sync=recorded.uses_fsync)
             for node in nodes:
                 get_embedded_server(cluster.node(node.name)).reset_recovery_target()
                 cluster.node(node.name).control.start()
         for node in nodes:
-            cluster.node(node.name).wait_ready(READY_DEADLINE_S)
+            cluster.node(node.name)._wait_ready(READY_DEADLINE_S)
         server_exits.wait_streaming_or_exit(cluster, READY_DEADLINE_S)
         for node in recorded.nodes:
             node.ready = node.ready or node in nodes or node.name == primary.name
@@ -286,7 +286,7 @@ class EmbeddedProvider:
         if not (state.get_cluster_folder(clusters, recorded.name) / "manager.json").exists():
             self.reassign_taken_ports(recorded, spec)
         settings = recorded.settings if spec.settings is None else {k: str(v) for k, v in spec.settings.items()}
-        cluster = self.build_cluster(recorded, recorded.nodes).without_standalone_nodes()
+        cluster = self.build_cluster(recorded, recorded.nodes)._without_standalone_nodes()
         with_data = [node for node in cluster.nodes if node.name not in without_data]
         primaries = [node.name for node in with_data if get_embedded_server(node).starts_as_primary]
         startup_checks.check_one_primary(cluster, primaries)
@@ -307,7 +307,7 @@ class EmbeddedProvider:
             finally:
                 pending.unlink()
         cluster = self.build_cluster(recorded, recorded.nodes)
-        startup_checks.start_all_nodes(cluster.without_standalone_nodes(), READY_DEADLINE_S, without_data)
+        startup_checks.start_all_nodes(cluster._without_standalone_nodes(), READY_DEADLINE_S, without_data)
         if postgres.major >= 16 and (
             outdated := [
                 node.name for node in recorded.nodes if processes.was_started_without_require_auth(node.data_directory)
@@ -323,10 +323,10 @@ class EmbeddedProvider:
         present = [node for node in recorded.nodes if not node.added or node.name in spec.node_names]
         missing = missing[: max(0, len(spec.node_names) - len(present))]
         if missing:
-            with cluster.primary().own_session() as connection:
+            with cluster.primary()._own_session() as connection:
                 low_level_backup.check_no_tablespaces(connection, missing[0])
             taken = [node.port for node in recorded.nodes]
-            size = max(get_embedded_server(node).disk_usage()["data_directory_bytes"] for node in cluster.member_nodes)
+            size = max(get_embedded_server(node).disk_usage()["data_directory_bytes"] for node in cluster._member_nodes)
             needed = len(missing) * (size + startup_checks.DISK_BYTES_PER_NODE)
             startup_checks.check_disk_space(recorded.servers, needed, format_quantity(len(missing), "more replica"))
             if spec.base_port:
@@ -345,7 +345,7 @@ class EmbeddedProvider:
         else:
             server_exits.wait_streaming_or_exit(cluster, READY_DEADLINE_S)
         state.write_cluster_state(clusters, recorded)
-        settings_change.warn_about_overrides(cluster.without_standalone_nodes(), set_or_cleared)
+        settings_change.warn_about_overrides(cluster._without_standalone_nodes(), set_or_cleared)
         _resume_standalone_nodes(cluster)
         return cluster
 
@@ -431,7 +431,7 @@ class EmbeddedProvider:
         ]
         network = OnDemandRelays(recorded.servers, members)
         for member in members:
-            member.relay = functools.partial(network.relay_address, member.name)
+            member._relay = functools.partial(network.relay_address, member.name)
         return Cluster(
             recorded.name,
             self.name,

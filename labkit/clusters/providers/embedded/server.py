@@ -133,7 +133,7 @@ class EmbeddedServer:
         return processes.find_postmaster_to_observe(self.state.data_directory) is not None
 
     def start(self) -> None:
-        """Start the server in its previous role, without waiting until it accepts connections (`Node.wait_ready`).
+        """Start the server in its previous role, without waiting until it accepts connections (`Node._wait_ready`).
 
         A running server is left alone, and a paused one is resumed. Raises ClusterError if the port is taken or the
         settings are rejected.

@@ -85,7 +85,7 @@ class LocationChange:
         """Return the new replication address if a node had this host and port, and otherwise the same address."""
         is_local = not host or host.startswith(_LOCAL_HOSTS)
         if is_local and port.isdecimal() and (upstream := self.nodes_by_old_port.get(int(port))):
-            new_host, new_port = upstream.replication_address
+            new_host, new_port = upstream._replication_address
             return new_host, str(new_port)
         return host, port
 

@@ -32,7 +32,7 @@ def _pause_replay(cluster: Cluster) -> None:
         with stale.session() as replica:
             replica.execute("SELECT pg_wal_replay_pause()")
         rows.insert_rows(primary, 50, len(rows.words))
-    cluster.without(stale.name).wait_for_catchup(20)
+    cluster._without(stale.name).wait_for_catchup(20)
 
 
 def _check_stale_replica(cluster: Cluster, answer: Sequence[str]) -> list[CriterionResult]:
@@ -64,7 +64,7 @@ def _drop_slot(cluster: Cluster) -> None:
     with cluster.primary().session() as primary:
         sql.drop_slot(primary, replica.name)
     replica.control.start()
-    replica.wait_ready()
+    replica._wait_ready()
 
 
 # Do not count temporary slots. They are dropped with their connection, so they retain no WAL while a replica is down.

@@ -45,7 +45,7 @@ def _fail_over(cluster: Cluster) -> None:
         rows.recreate_empty_table(connection)
         rows.insert_rows(connection, 0, len(rows.words))
     promoted = kill_primary_and_promote(cluster)
-    (other,) = cluster.without(promoted.name).replicas()
+    (other,) = cluster._without(promoted.name).replicas()
     other.repoint(promoted)
 
 

@@ -37,7 +37,7 @@ def _kill_primary_with_replica_behind(cluster: Cluster) -> None:
         cluster.wait_for_catchup(20)
         stop_wal_receiver(behind)
         rows.insert_rows(connection, 300, len(rows.words))
-    cluster.without(behind.name).wait_for_catchup(20)
+    cluster._without(behind.name).wait_for_catchup(20)
     assert isinstance(primary.control, Killable)
     primary.control.kill()
     behind.configure(source)

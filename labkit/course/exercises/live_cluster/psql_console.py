@@ -47,7 +47,7 @@ def run_psql(node: Node, psql_input: str, patience_s: float = PSQL_TIMEOUT_S) ->
     """
     if not node.control.running():
         return "The server is not running."
-    keywords = conninfo_to_dict(node.own_conninfo(application_name="psql"))
+    keywords = conninfo_to_dict(node._own_conninfo(application_name="psql"))
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
     # Pass the password in the environment, where `ps` does not show it.
     environment |= {"PGPASSWORD": str(keywords.pop("password")), "PGCLIENTENCODING": "UTF8"}

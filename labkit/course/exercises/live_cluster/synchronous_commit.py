@@ -179,7 +179,7 @@ def _start_replica(replica: Node, primary: Node) -> None:
     if replica.control.running():
         return
     replica.control.start()
-    replica.wait_ready(20)
+    replica._wait_ready(20)
     # Wait for streaming to start. The result is ignored, because the next commit reveals a failure.
     is_streaming_from(replica, primary)
 

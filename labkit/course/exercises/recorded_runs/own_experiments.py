@@ -104,7 +104,7 @@ def _list_own_script_names(run: Run) -> list[str]:
     """Return the file names of the student's own scripts in the run's `workload` parameter."""
     # Exclude the built-in workloads. `run.record.dataset` describes labkit's users table, which only they use, so if it
     # is set, the measured workloads are built in.
-    blocks = run.blocks_of(LoadBlock) if run.record.dataset else []
+    blocks = run._blocks_of(LoadBlock) if run.record.dataset else []
     measured = [remove_budget_suffix(block.workload, block.node_cpus) for block in blocks]
     requested = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
     return [Path(name).name for name in requested if name and name not in (*get_args(BuiltInScript), *measured)]

@@ -78,4 +78,4 @@ def _describe_fault(run: Run) -> str:
 
 
 def _list_targets(run: Run, verb: str) -> list[str]:
-    return [name for event in run.events_of(UserOperation) if event.verb == verb for name in event.targets]
+    return [name for event in run._events_of(UserOperation) if event.verb == verb for name in event.targets]

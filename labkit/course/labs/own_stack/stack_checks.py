@@ -71,7 +71,7 @@ def check_streaming(stack: ComposeCluster) -> None:
 
 
 def _is_streaming(replica: Node) -> bool:
-    with replica.own_session() as connection:
+    with replica._own_session() as connection:
         return sql.has_wal_receiver(connection) and not disconnection.has_disconnect_setting(connection)
 
 

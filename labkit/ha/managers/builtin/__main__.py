@@ -16,7 +16,7 @@ def main(name: str) -> None:
     if cluster is None or stored is None:
         sys.exit(f"the built-in manager has no cluster {name}")
     for node in cluster.nodes:
-        node.host, node.port = node.peer  # connect through the relays, so that partitions affect the watcher too
+        node.host, node.port = node._peer  # connect through the relays, so that partitions affect the watcher too
     FailoverWatcher(cluster.unmanaged_cluster, BUILTIN.resolve_timings(stored.preset, stored.timings), Path.cwd()).run()
 
 

@@ -45,7 +45,7 @@ class BuiltinCluster(ManagedCluster):
         self.unmanaged_cluster = cluster
         """The same nodes as a plain Cluster. The failover steps need one: a ManagedCluster refuses to fail over."""
 
-    def check_may_be_changed(self, verb: Operation) -> None:
+    def _check_may_be_changed(self, verb: Operation) -> None:
         """Allow a manual failover or rejoin: it takes the same lock as the watcher, so the two cannot conflict."""
 
     def start_watcher(self) -> None:
@@ -66,7 +66,7 @@ class BuiltinCluster(ManagedCluster):
     def members(self) -> list[ClusterMember]:
         """Return the nodes as the watcher last saw them, in node order. Raises ClusterError if it is not running."""
         if not self.watcher.running():
-            remedy = self.make_remedy("up", "starts it")
+            remedy = self._make_remedy("up", "starts it")
             raise ClusterError("the watcher is not running", remedy=remedy, log_tail=self.watcher.log_tail())
         try:
             status = json.loads((self.watcher.folder / STATUS_FILE).read_text(encoding="utf-8"))
@@ -97,7 +97,7 @@ class BuiltinCluster(ManagedCluster):
                 return f"the watcher reports {self.leader()} as primary, but {primary.name} is the primary"
             streaming = query_streaming_replicas(primary)
             if not_streaming := [
-                n.name for n in self.nodes if n is not primary and n.application_name not in streaming
+                n.name for n in self.nodes if n is not primary and n._application_name not in streaming
             ]:
                 return f"{', '.join(not_streaming)} does not stream from {primary.name}"
             if rejoining := [

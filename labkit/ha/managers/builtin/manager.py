@@ -73,7 +73,7 @@ def _repoint_to_peer_address(cluster: Cluster) -> None:
     """Point every replica at the primary, through the primary's TCP relay if the cluster has relays."""
     primary = cluster.primary()
     for node in cluster.replicas():
-        with node.own_session() as connection:
-            is_following = sql.read_upstream_address(connection) in primary.addresses
+        with node._own_session() as connection:
+            is_following = sql.read_upstream_address(connection) in primary._addresses
         if not is_following:
             node.repoint(primary)

@@ -35,9 +35,9 @@ def recover_node(cluster: Cluster, node: Node, primary: Node) -> str:
     ):
         if not progress_journal.read_rejoin_state(cluster, node.name).begun:
             return ""
-        with rejoining.restore_sync_replication_on_exit(cluster, node, primary), node.own_session() as session:
+        with rejoining.restore_sync_replication_on_exit(cluster, node, primary), node._own_session() as session:
             upstream = cascades.find_healthy_upstream(cluster, node, primary) or primary
-            node.wait_following(upstream, session, _READY_TIMEOUT_S)
+            node._wait_following(upstream, session, _READY_TIMEOUT_S)
         return "the node's interrupted rejoin was completed"
     replication = rejoining.read_sync_setting_before_failover(cluster, node, primary)
     discarded = rejoining.count_discarded_commits(cluster, node, primary)
@@ -60,7 +60,7 @@ def _try_start_replica(cluster: Cluster, node: Node, primary: Node) -> bool:
         return False
     node.control.start()
     try:
-        node.wait_ready(_READY_TIMEOUT_S)
+        node._wait_ready(_READY_TIMEOUT_S)
     except WaitTimeout:
         raise
     except ClusterError:  # the server exited, because pg_rewind or a base backup was interrupted
@@ -72,7 +72,7 @@ def _has_wal_beyond_fork(node: Node, primary: Node) -> bool:
     """Return whether a stopped node has WAL past the point at which `primary` left the node's timeline."""
     if (history := offline_state.read_timeline_history(node)) is None:
         return False
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         fork_lsn = timeline_history.read_server_history(connection).common_wal_end(history)
     return fork_lsn is not None and (offline_state.read_last_lsn(node) or 0) > fork_lsn
 
@@ -81,7 +81,7 @@ def _is_detached_from_primary(cluster: Cluster, node: Node, primary: Node) -> bo
     """Return whether the node is set to follow neither the primary nor a replica that can serve it."""
     upstream, slot = cascades.read_upstream(cluster, node)
     if upstream is primary:
-        with primary.own_session() as connection:
+        with primary._own_session() as connection:
             if not cascades.has_slot(connection, slot):  # the setting dates from an earlier term of this primary
                 return True
     elif upstream is not None:
@@ -91,7 +91,7 @@ def _is_detached_from_primary(cluster: Cluster, node: Node, primary: Node) -> bo
 
 def _needs_rejoin(cluster: Cluster, node: Node, primary: Node) -> bool:
     """Return whether the node has WAL that the primary never had, or needs WAL that has been removed."""
-    with node.own_session() as session, primary.own_session() as connection:
+    with node._own_session() as session, primary._own_session() as connection:
         survivor = surviving_replicas.survey_node(node, session, {})
         return not survivor.replay_paused and bool(
             followers.explain_required_rejoin(cluster, survivor, session, primary, connection)
@@ -101,7 +101,7 @@ def _needs_rejoin(cluster: Cluster, node: Node, primary: Node) -> bool:
 def _is_host_reachable(node: Node) -> bool:
     """Return whether a stopped node's host is reachable, which it is unless a connection attempt times out."""
     try:
-        with socket.create_connection(node.peer, _CONNECT_TIMEOUT_S) as connection:
+        with socket.create_connection(node._peer, _CONNECT_TIMEOUT_S) as connection:
             connection.recv(1)
     except TimeoutError:
         return False

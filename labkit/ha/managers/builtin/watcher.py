@@ -72,7 +72,7 @@ class FailoverWatcher:
             self._log_event(primary.name, "detected", problem)
             cluster, last_state = self.cluster, detector.take_last_state()
             for node in self._list_nodes_excluded_from_failover(detector.timeline):
-                cluster = cluster.without(node)
+                cluster = cluster._without(node)
                 last_state["sessions"].pop(node, None)
             return self._run_failover(FailoverSteps(cluster, primary, log=self._log_step, quiet=True, **last_state))
 
@@ -82,7 +82,7 @@ class FailoverWatcher:
         Also keep a connection open to each streaming replica, so that a failover need not connect first.
         """
         replicas = [node for node in self.cluster.nodes if node is not detector.node]
-        streaming_nodes = [node for node in replicas if node.application_name in streaming]
+        streaming_nodes = [node for node in replicas if node._application_name in streaming]
         detector.keep_replica_connections(streaming_nodes)
         self._nodes_with_commits |= {node.name for node in streaming_nodes}
         files.write_atomically(
@@ -170,7 +170,7 @@ class FailoverWatcher:
         if not node.control.running():
             self._log_event(node.name, "started", reason)
             node.control.start()
-        node.wait_ready(_START_TIMEOUT_S)
+        node._wait_ready(_START_TIMEOUT_S)
 
     # --- logging ----------------------------------------------------------------------------------------------------
 
@@ -183,5 +183,5 @@ class FailoverWatcher:
 
 
 def _query_timeline(node: Node) -> int:
-    with node.own_session() as connection:
+    with node._own_session() as connection:
         return sql.read_newest_timeline(connection)

@@ -146,7 +146,7 @@ class PatroniCluster(ManagedCluster):
     def _describe_health_problem(self) -> str:
         try:
             members, config, primary = self._get_members(), self._get_from_rest_api("/config"), self.primary()
-            with primary.own_session() as connection:
+            with primary._own_session() as connection:
                 rows, timeline = sql.read_pg_stat_replication(connection), sql.read_newest_timeline(connection)
         except ClusterError as error:
             return error.reason
@@ -227,7 +227,7 @@ class PatroniCluster(ManagedCluster):
 
         def is_applied() -> bool:
             nonlocal sync_states
-            with primary.own_session() as connection:
+            with primary._own_session() as connection:
                 sync_states = {
                     row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)
                 }
@@ -270,7 +270,7 @@ class PatroniCluster(ManagedCluster):
             self.rest = {node: port, **self.rest}
             return response
         raise ClusterError(
-            f"Patroni does not respond ({'; '.join(failures)})", remedy=self.make_remedy("up", "starts it")
+            f"Patroni does not respond ({'; '.join(failures)})", remedy=self._make_remedy("up", "starts it")
         )
 
     def _patch_config(self, changes: Mapping[str, Any], node: str = "") -> None:

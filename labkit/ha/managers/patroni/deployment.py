@@ -105,7 +105,7 @@ class PatroniDeployment:
 
     def adopt(self) -> None:
         """Stop the servers and write their configuration to etcd, keeping the synchronous replication setting."""
-        with self.cluster.primary().own_session() as connection:
+        with self.cluster.primary()._own_session() as connection:
             replication = sync_replication.read_sync_setting(connection)
         parameters = self.cluster.primary().settings(configuration.COMMAND_LINE_SETTINGS)
         for node in self.cluster.nodes:
@@ -171,7 +171,7 @@ class PatroniDeployment:
             etcd=self.etcd.addresses,
             etcd_user=etcd.USER,
             etcd_tls=self.etcd.tls_files,
-            server=node.peer,
+            server=node._peer,
             socket=server.socket_folder,
             rest=self._relays.rest_address(node.name) if self._relays else (local_ports.HOST, rest_port),
         )

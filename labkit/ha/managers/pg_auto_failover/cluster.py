@@ -188,8 +188,8 @@ class PgAutoFailoverCluster(ManagedCluster):
             self._apply_sync_settings(
                 dict.fromkeys(old_quorum, mode == "ANY"), k if mode == "ANY" else 0, level, deadline
             )
-            with primary.own_session() as connection:
-                node_names = {node.application_name: node.name for node in self.nodes}
+            with primary._own_session() as connection:
+                node_names = {node._application_name: node.name for node in self.nodes}
 
                 def is_applied() -> bool:
                     rows = [

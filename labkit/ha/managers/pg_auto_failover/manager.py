@@ -85,7 +85,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         for node in cluster.nodes:
             keeper = PgAutoctlKeeper(program, get_embedded_server(node).state, cluster_state.binaries, user)
             node.control = KeeperManagedServer(keeper, cluster_state.settings)
-            node.application_name = keeper.slot_name
+            node._application_name = keeper.slot_name
         password = state.read_passwords(paths.clusters_folder(), cluster.name)[ROLE_NAMES["admin"]]
         return PgAutoFailoverCluster(cluster, Monitor(cluster_state.servers, stored.ports[MONITOR], password), relays)
 
@@ -101,13 +101,13 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         )
         primary = cluster.primary()
         replicas = [node for node in cluster.nodes if node is not primary]
-        with primary.own_session() as connection:
+        with primary._own_session() as connection:
             replication = sync_replication.read_sync_setting(connection)
         if problem := PG_AUTO_FAILOVER.why_sync_unsupported(replication, len(replicas)):
             raise BadInput(f"commits of cluster {cluster.name} wait for {replication}: {problem}", subject="cluster")
         relays = _start_relays(cluster, stored) if stored.links else None
         passwords = state.add_passwords(paths.clusters_folder(), cluster.name, [NODE_USER, REPLICATION_USER])
-        with primary.own_session() as connection:
+        with primary._own_session() as connection:
             sql.ensure_login_role(connection, REPLICATION_USER, passwords[REPLICATION_USER], "SUPERUSER REPLICATION")
             # Create the health check role here, without LOGIN, which it does not need. If pg_autoctl created it, the
             # role could log in with a well-known password.
@@ -143,8 +143,8 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         managed.wait_healthy(_HEALTHY_TIMEOUT_S)
         for row in monitor.query_nodes():
             managed.get_keeper_server(row["name"]).keeper.save_slot_name(row["slot"])
-            managed.node(row["name"]).application_name = row["slot"]
-        with primary.own_session() as connection:
+            managed.node(row["name"])._application_name = row["slot"]
+        with primary._own_session() as connection:
             for node in replicas:
                 sql.drop_slot(connection, node.name)
         if replication.mode != "off":

@@ -132,9 +132,9 @@ class RepmgrCluster(ManagedCluster):
     def find_diverged_replicas(self) -> list[str]:
         """Return the replicas that have WAL which the primary never had. Raises ClusterError."""
         diverged = []
-        with self.primary().own_session() as primary:
+        with self.primary()._own_session() as primary:
             for node in self.replicas():
-                with node.own_session() as connection:
+                with node._own_session() as connection:
                     fork_lsn = timeline_history.find_common_wal_end(primary, connection)
                     if fork_lsn is not None and sql.read_wal_position(connection).highest_lsn > fork_lsn:
                         diverged.append(node.name)
@@ -145,10 +145,10 @@ class RepmgrCluster(ManagedCluster):
         self.controls[node].start_repmgrd()
 
     def _rejoin_single_node(self, node: str, deadline_s: float) -> None:
-        control, source = self.controls[node], self.find_rebuild_source(node)
+        control, source = self.controls[node], self._find_rebuild_source(node)
         control.server.stop("fast")
         control.server.prepare_to_start()
-        with source.own_session() as connection:
+        with source._own_session() as connection:
             # pg_rewind reads the timeline from pg_control, which a promotion updates only at the next checkpoint.
             connection.execute("CHECKPOINT")
         arguments = [
@@ -173,7 +173,7 @@ class RepmgrCluster(ManagedCluster):
 
     def _clone_standby(self, control: RepmgrNodeControl, source: Node, deadline_s: float) -> None:
         """Replace the node's data with a base backup of `source`, using `repmgr standby clone`."""
-        host, port = source.peer
+        host, port = source._peer
         source_options = [
             f"--host={host}",
             f"--port={port}",
@@ -183,7 +183,7 @@ class RepmgrCluster(ManagedCluster):
         control.server.stop("immediate")
         control.run_repmgr("standby", "clone", *source_options, "--force", "--fast-checkpoint", deadline_s=deadline_s)
         control.server.start()
-        self.node(control.name).wait_ready(deadline_s)
+        self.node(control.name)._wait_ready(deadline_s)
         control.run_repmgr("standby", "register", "--force")
 
     def _collect_rejoin_logs(self) -> str:
@@ -197,7 +197,7 @@ class RepmgrCluster(ManagedCluster):
         """Return the responding node with the newest timeline, preferring a primary. Raises ClusterError."""
         ranks = {}
         for node in self.nodes:
-            with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
+            with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2) as connection:
                 ranks[node.name] = sql.read_newest_timeline(connection), sql.read_role(connection) == "primary"
         if not ranks:
             raise ClusterError(f"no node of cluster {self.name} responds, and repmgr keeps its state there")

@@ -78,7 +78,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
                 get_embedded_server(node).state, cluster_state.binaries, user, cluster_state.settings
             )
             controls[node.name] = RepmgrNodeControl(
-                number, node.control, relays.peer_address(node.name) if relays else node.peer
+                number, node.control, relays.peer_address(node.name) if relays else node._peer
             )
         return RepmgrCluster(cluster, controls, relays, stored.all_timings["monitor_interval_secs"])
 
@@ -106,14 +106,14 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         # and to connect through a TCP relay that no longer runs.
         for node in stopped:
             node.control.start()
-            node.wait_ready(READY_DEADLINE_S)
+            node._wait_ready(READY_DEADLINE_S)
         primary = unmanaged.primary()
         for replica in unmanaged.replicas():
             replica.repoint(primary)
         # Delete manager.json only after the replicas are repointed. If the rollback is interrupted earlier, the next
         # `up` needs that file to restart the TCP relays through which they still connect.
         manager_record.delete(cluster.name)
-        with primary.own_session(dbname="postgres") as connection:
+        with primary._own_session(dbname="postgres") as connection:
             connection.execute(f"DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE)")
             for number in range(1, len(unmanaged.nodes) + 1):
                 sql.drop_slot(connection, format_slot_name(number))
@@ -154,7 +154,7 @@ def _start_servers(cluster: RepmgrCluster) -> None:
             node.control.start()
     for node in cluster.nodes:
         if node.name not in old_primaries:
-            node.wait_ready(READY_DEADLINE_S)
+            node._wait_ready(READY_DEADLINE_S)
     for name in [*old_primaries, *cluster.find_diverged_replicas()]:
         cluster.rejoin(name)
     registered = _read_registered_nodes(cluster.primary())
@@ -182,7 +182,7 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
         node_control.configure(timings, logins)
     primary = managed.primary()
     if not _has_repmgr_database(primary):
-        with primary.own_session(dbname="postgres") as connection:
+        with primary._own_session(dbname="postgres") as connection:
             connection.execute(f"CREATE DATABASE {DATABASE}")
             connection.execute(f"REVOKE ALL ON DATABASE {DATABASE} FROM PUBLIC")
     registered = _read_registered_nodes(primary)
@@ -200,7 +200,7 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
     # Register the replicas in parallel, because repmgr polls for completion only once a second.
     with ThreadPoolExecutor() as pool:
         list(pool.map(register_and_repoint_replica, managed.replicas()))
-    with primary.own_session() as connection:
+    with primary._own_session() as connection:
         for node in managed.nodes:  # drop labkit's slots, because the replicas now use repmgr's
             sql.drop_slot(connection, node.name)
     for node_control in managed.controls.values():
@@ -208,7 +208,7 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
 
 
 def _has_repmgr_database(primary: Node) -> bool:
-    with primary.own_session(dbname="postgres") as connection:
+    with primary._own_session(dbname="postgres") as connection:
         return bool(connection.execute("SELECT 1 FROM pg_database WHERE datname = %s", (DATABASE,)).fetchone())
 
 
@@ -224,7 +224,7 @@ def _read_registered_nodes(primary: Node) -> dict[str, str]:
 
 def _follow_primary(managed: RepmgrCluster, replica: Node) -> None:
     """Run `repmgr standby follow` unless the replica already follows the primary through repmgr's slot."""
-    node_control, (host, port) = managed.controls[replica.name], managed.primary().peer
+    node_control, (host, port) = managed.controls[replica.name], managed.primary()._peer
     settings = replica.settings(["primary_conninfo", "primary_slot_name"])
     source = conninfo_to_dict(settings["primary_conninfo"])
     if (source.get("host"), source.get("port"), settings["primary_slot_name"]) != (

@@ -77,7 +77,7 @@ def _is_open_to(primary: Node, status: str, remote: tuple[str, int]) -> bool:
     host, port = _unmap_address(remote[0]), remote[1]
     if port == primary.port and is_local_host(primary.host) and is_local_host(host):
         return True
-    return port == primary.peer[1] and host in primary.list_client_addresses()
+    return port == primary._peer[1] and host in primary._list_client_addresses()
 
 
 def _unmap_address(host: str) -> str:
@@ -142,7 +142,7 @@ def _list_outside_containers(stack: ComposeCluster) -> list[Container]:
     """List the running containers, without the project's, labkit's, forwarders and tools."""
     engine = ProjectEngine()
     known = [engine.labkit_container, *(service.container() for service in stack.containers.values())]
-    node_addresses = {address for node in stack.nodes for address in node.list_client_addresses()}
+    node_addresses = {address for node in stack.nodes for address in node._list_client_addresses()}
     with translate_errors():
         running = engine.client.containers.list(ignore_removed=True)
     outside = [each for each in running if each not in known and node_addresses.isdisjoint(list_ip_addresses(each))]

@@ -52,7 +52,7 @@ class TrialCommits:
             raise self._refusal
 
     def _read_waiting_pids(self) -> set[int]:
-        with self._primary.own_session() as connection:
+        with self._primary._own_session() as connection:
             return {pid for (pid,) in connection.execute(_WAITING_SESSIONS)}
 
     def _explain_wait(self, pids: set[int]) -> BadInput | None:

@@ -38,7 +38,7 @@ def run_background_sessions(
     folder = run.path / f".{layout.block_prefix(block)}"  # holds the files that control the load process
     folder.mkdir()
     spec = SessionLoadSpec(
-        nodes=tuple(Target(node.name, node.own_conninfo("app"), workload.sessions) for node in nodes),
+        nodes=tuple(Target(node.name, node._own_conninfo("app"), workload.sessions) for node in nodes),
         route=folder / "route",
         policy=policy,
         observed=tuple(observed),

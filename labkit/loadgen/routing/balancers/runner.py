@@ -213,12 +213,12 @@ def _list_upstreams(cluster: Cluster) -> list[UpstreamNode]:
     if not (replicas := cluster.replicas()):
         raise ClusterError(
             f"cluster {cluster.name} has no replica that responds, so there is nothing to balance",
-            remedy=cluster.make_remedy("up", "adds some", replicas=2),
+            remedy=cluster._make_remedy("up", "adds some", replicas=2),
         )
 
     def make_upstream(node: Node) -> UpstreamNode:
         app, admin = conninfo_to_dict(node.conninfo("app")), conninfo_to_dict(node.conninfo("admin"))
-        private_host, application_name = workdir.get_socket_dir_or_host(node), node.application_name or ""
+        private_host, application_name = workdir.get_socket_dir_or_host(node), node._application_name or ""
         return UpstreamNode(
             node.name, node.host, node.port, private_host, application_name, node in replicas, app, admin
         )
@@ -242,7 +242,7 @@ def _assign_health_ports(cluster: Cluster, taken: Sequence[int]) -> tuple[dict[s
     if isinstance(cluster, _HasPatroniApi):
         return {node.name: cluster.rest[node.name] for node in cluster.nodes}, {}
     nodes = dict(zip(local_ports.find_free_ports(len(cluster.nodes), 0, [], taken=taken), cluster.nodes, strict=True))
-    sidecar_checks = {port: node.own_conninfo("app") for port, node in nodes.items()}
+    sidecar_checks = {port: node._own_conninfo("app") for port, node in nodes.items()}
     return {node.name: port for port, node in nodes.items()}, sidecar_checks
 
 
