@@ -13,6 +13,7 @@ With `--keep`, first copy the files that `make evidence` has recorded to data/re
 
 from __future__ import annotations
 
+import math
 import shutil
 
 import click
@@ -31,7 +32,12 @@ from labkit._internal.names import (
     multiprocess_arm_name,
     service_bypass_arm_name,
 )
-from labkit._internal.number_formatting import format_change_interval, format_relative_change, format_small_percent
+from labkit._internal.number_formatting import (
+    format_change_interval,
+    format_number,
+    format_percent,
+    format_relative_change,
+)
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.statistics import intervals
 from labkit.experiments.read_consistency import wait_for_lsn_results
@@ -85,8 +91,8 @@ def _format_share(blocks: pd.DataFrame, count: str, total: str = "") -> str:
     low, high = intervals.clustered_proportion_interval(occurrences, chances)
     if low < share / 100:  # it would be printed with many leading zeros
         low = 0
-    limits = " … ".join(format_small_percent(limit).removesuffix(" %") for limit in (low, high))
-    return f"{format_small_percent(share)} ({limits})"
+    limits = " … ".join((format_number(100 * low, 2, math.floor), format_number(100 * high, 2, math.ceil)))
+    return f"{format_number(100 * share, 2)} % ({limits})"
 
 
 def _format_min_max(values: pd.Series[float]) -> str:
@@ -167,7 +173,7 @@ def read_policies_table() -> str:
     for policy, blocks in read_reference_csv("read-policies-blocks").groupby("policy", sort=False):
         steady, blocked = (filter_rows(blocks, scenario=name) for name in ("steady", "replay-held"))
         missed = (_format_share(scenario, "stale_own_write") for scenario in (steady, blocked))
-        rows.append((f"`{policy}`", format_small_percent(steady["on_primary"].mean()), *missed))
+        rows.append((f"`{policy}`", format_percent(steady["on_primary"].mean()), *missed))
     header = ("policy", "reads sent to the primary", "missed own write", "missed own write, replay blocked")
     return format_table(header, rows)
 

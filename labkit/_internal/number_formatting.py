@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
+from numbers import Integral
 
 MIB = 2**20
 GIB = 2**30
@@ -16,24 +17,16 @@ Rounding = Callable[[float], int]
 _MIN_PERCENT = 0.001  # smaller percentages are printed as "below 0.001 %"
 
 
-def format_measurement(value: float | None) -> str:
-    """Format a value with three significant digits, thousands separators and a Unicode minus. None and NaN give "–"."""
+def format_count(value: float | None) -> str:
+    """Format a count, or a median of counts, with all its digits: `1`, `1,719`, `6.5`. None and NaN give "–"."""
     if value is None or math.isnan(value):
         return UNKNOWN
-    size = abs(value)
-    rounded = float(f"{size:.3g}")  # round first: 0.9997 is shown as 1.00
-    digits = 0 if rounded >= 100 or size == int(size) else 1 if rounded >= 10 else 2 if rounded >= 1 else 3
-    return f"{value:,.{digits}f}".replace("-", "−")
-
-
-def format_count_or_median(value: float) -> str:
-    """Format a count, or a median of counts: `1`, `1,719`, `6.5`."""
     return f"{value:,.1f}".removesuffix(".0")
 
 
 def format_quantity(value: float, one: str, many: str = "") -> str:
     """Format a count with its noun: `1 row`, `1,719 rows`, `6.5 rows`. `many` is an irregular plural."""
-    number = format_count_or_median(value)
+    number = format_count(value)
     return f"{number} {one if number == '1' else many or f'{one}s'}"
 
 
@@ -53,45 +46,6 @@ def format_gib(size: float) -> str:
     return f"{size / GIB:.1f} GiB"
 
 
-def format_integer(value: float | None) -> str:
-    """Format a number with thousands separators and no decimals; a dash if it is unknown."""
-    return UNKNOWN if value is None or math.isnan(value) else f"{value:,.0f}"
-
-
-def format_cores(value: float | None) -> str:
-    """Format CPU usage in cores with two decimals; a dash if it is unknown."""
-    return UNKNOWN if value is None or math.isnan(value) else f"{value:.2f}"
-
-
-def format_percent_one_decimal(share: float, *, signed: bool = True) -> str:
-    """Format a fraction as a percentage with one decimal and thousands separators: 0.031 becomes `+3.1 %`."""
-    if math.isnan(share):
-        return UNKNOWN
-    percent = round(100 * share, 1) + 0.0  # adding 0.0 turns -0.0 into 0.0
-    return f"{percent:{'+' if signed else ''},.1f} %".replace("-", "−")
-
-
-def format_small_percent(share: float) -> str:
-    """Format a fraction as a percentage with two significant digits, however small: `2.3 %`, `0.00037 %`."""
-    if math.isnan(share):
-        return UNKNOWN
-    percent = 100 * share
-    digits = 1 - math.floor(math.log10(percent)) if percent > 0 else 0
-    return f"{percent:.{max(0, digits)}f} %"
-
-
-def format_interval(low: float, high: float) -> str:
-    """Format a confidence interval of absolute values as `1.20 … 1.35`; a dash if there is none."""
-    return UNKNOWN if math.isnan(low) else f"{format_measurement(low)} … {format_measurement(high)}"
-
-
-def format_percent_interval(low: float, high: float) -> str:
-    """Format a confidence interval of a relative change as `−5.0 … −1.2 %`; a dash if there is none."""
-    if math.isnan(low):
-        return UNKNOWN
-    return f"{format_percent_one_decimal(low).removesuffix(' %')} … {format_percent_one_decimal(high)}"
-
-
 def finite_or_none(value: float | None) -> float | None:
     """Return the value as a plain float, or None if it is missing, NaN or infinite."""
     return None if value is None or not math.isfinite(value) else float(value)
@@ -99,7 +53,7 @@ def finite_or_none(value: float | None) -> float | None:
 
 def format_number(value: float | None, digits: int = 3, rounding: Rounding = round) -> str:
     """Format a number: `13,300`, `2.17`, `0.52`. An int is a count and keeps all its digits: `7,448`."""
-    if isinstance(value, int):
+    if isinstance(value, Integral):
         return f"{value:,}".replace("-", "−")
     if value is None or not math.isfinite(value):
         return UNKNOWN
@@ -147,7 +101,7 @@ def format_two_significant_digits(value: float) -> str:
 
 def format_relative_change(share: float | None) -> str:
     """Format a relative change: `+2 %`, `−0.5 %`. A change smaller than 0.05 % is `0 %`."""
-    if share is None:
+    if share is None or math.isnan(share):
         return UNKNOWN
     return "0 %" if abs(share) < 0.0005 else f"{_format_sign(share)}{format_abs_percent(share)} %"
 
@@ -155,6 +109,11 @@ def format_relative_change(share: float | None) -> str:
 def format_change_interval(low: float, high: float) -> str:
     """Format the confidence interval of a relative change, in percent: `−6 … +11`."""
     return f"{_format_limit(low, outwards=low < 0)} … {_format_limit(high, outwards=high > 0)}"
+
+
+def format_percent_interval(low: float, high: float) -> str:
+    """Format the confidence interval of a relative change with its unit: `−6 … +11 %`; a dash if there is none."""
+    return UNKNOWN if math.isnan(low) else f"{format_change_interval(low, high)} %"
 
 
 def _format_limit(share: float, *, outwards: bool) -> str:
@@ -169,6 +128,8 @@ def _format_sign(share: float) -> str:
 
 def format_value_interval(low: float, high: float) -> str:
     """Format the confidence interval of a value: `1.3 … 2.8`, or `below 0.5` if the lower limit is almost zero."""
+    if math.isnan(low):
+        return UNKNOWN
     digits = 2 if high < 100 and high - low > high / 10 else 3
     upper = format_number(float(high), digits, math.ceil)
     return f"below {upper}" if 0 <= low < high / 100 else f"{format_number(float(low), digits, math.floor)} … {upper}"

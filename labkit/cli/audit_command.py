@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 import click
 import numpy as np
 
-from labkit._internal.number_formatting import format_integer
+from labkit._internal.number_formatting import format_count
 from labkit._internal.number_formatting import format_quantity as counted
 from labkit.analysis.formatting import describe_validity_problems
 from labkit.cli import error_text
@@ -84,7 +84,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
             click.echo(f"trial {number}{_format_combination_suffix(run, selected.get(number))}: {verdict_text}{remark}")
             if len(audits) == 1:
                 for name, count in result.counts.items():
-                    click.echo(f"  {AUDIT_CLASS_LABELS[name]:<36} {format_integer(count):>12}")
+                    click.echo(f"  {AUDIT_CLASS_LABELS[name]:<36} {format_count(count):>12}")
                 for name in audit.DEFECT_CLASSES:
                     _print_key_ranges(name, getattr(result, name))
         # Count the transactions with no recorded outcome. Ignore RunUnreadable, which was already printed above.

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from labkit._internal.number_formatting import format_quantity, join_with_and
+from labkit._internal.number_formatting import UNKNOWN, format_percent, format_quantity, join_with_and
 from labkit.cli.options import as_json_option, print_result
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def capture_command(
 
 
 def _format_percentage(part: float, total: float) -> str:
-    return f"{100 * part / total:.1f} %" if total else "–"
+    return format_percent(part / total) if total else UNKNOWN
 
 
 def _format_capture_summary(workload: CapturedWorkload) -> Iterator[str]:

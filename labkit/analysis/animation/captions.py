@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.animation.frame import (
     Frame,
     PotentialLoss,
@@ -13,20 +14,15 @@ from labkit.analysis.animation.frame import (
 )
 
 
-def format_count(number: int, noun: str) -> str:
-    """Format a count with its noun: "1 order", "2,998 orders"."""
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
-
-
 def format_loss(loss: PotentialLoss, noun: str) -> str:
     """Format a potential loss, such as "26 orders lost"."""
     if loss.at_least and loss.at_most is not None:
         if loss.at_most <= loss.rows:
             return format_loss(PotentialLoss(loss.rows), noun)
-        return f"{f'{loss.rows:,} to' if loss.rows else 'up to'} {format_count(loss.at_most, noun)} lost"
+        return f"{f'{loss.rows:,} to' if loss.rows else 'up to'} {format_quantity(loss.at_most, noun)} lost"
     if not loss.rows:
         return "no loss known" if loss.at_least else "nothing lost"
-    return f"{'at least ' if loss.at_least else ''}{format_count(loss.rows, noun)} lost"
+    return f"{'at least ' if loss.at_least else ''}{format_quantity(loss.rows, noun)} lost"
 
 
 def describe_promotion_loss(server: ServerView, noun: str) -> RichText:
@@ -63,14 +59,14 @@ def describe_rows(server: ServerView, frame: Frame) -> RichText:
     """Describe how many of the acknowledged rows the server has or is missing."""
     noun = frame.noun
     if server.alone:
-        return failure_span(format_count(server.alone, noun)), " only here"
+        return failure_span(format_quantity(server.alone, noun)), " only here"
     if server.lacks:
         at_least = "at least " if server.price and server.price.at_least else ""
         if _is_catching_up(server, frame):
-            return at_least, TextSpan(format_count(server.lacks, noun), "late"), " in flight"
-        return at_least, failure_span(format_count(server.lacks, noun)), " missing"
+            return at_least, TextSpan(format_quantity(server.lacks, noun), "late"), " in flight"
+        return at_least, failure_span(format_quantity(server.lacks, noun)), " missing"
     if server.role == "primary" and server.has is not None:
-        return (f"{format_count(server.has, noun)} acknowledged",)
+        return (f"{format_quantity(server.has, noun)} acknowledged",)
     if server.lacks is None or (server.price and server.price.at_least):
         return (f"missing {noun}s: not known",)
     return (f"has every {noun}",)

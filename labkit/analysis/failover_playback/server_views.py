@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 from dataclasses import replace
 
-from labkit.analysis.animation import PotentialLoss, RichText, ServerView, failure_span, format_count
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis.animation import PotentialLoss, RichText, ServerView, failure_span
 from labkit.analysis.failover_playback.failover_record import NEVER_NS, NS_PER_MS, FailoverRecord
 from labkit.analysis.failover_playback.loss_bounds import LossEstimator, RowCountBounds
 
@@ -151,7 +152,7 @@ class ServerViewBuilder:
             return replace(view, holds=(failure_span(_format_approximate_rows(bounds.low)), " missing"))
         holds: RichText = ()
         if bounds.high and not bounds.low:
-            holds = (f"at most {format_count(bounds.high, 'row')} missing",)
+            holds = (f"at most {format_quantity(bounds.high, 'row')} missing",)
         at_most = None if bounds.is_exact else bounds.high
         return replace(view, price=PotentialLoss(bounds.low, not bounds.is_exact, at_most), holds=holds)
 
@@ -170,7 +171,7 @@ def _with_consistent_lsn(view: ServerView, views: list[ServerView]) -> ServerVie
 
 
 def _format_approximate_rows(rows: int) -> str:
-    return f"about {format_count(int(float(f'{rows:.2g}')), 'row')}"
+    return f"about {format_quantity(int(float(f'{rows:.2g}')), 'row')}"
 
 
 def _recovery_time_ns(record: FailoverRecord) -> int:

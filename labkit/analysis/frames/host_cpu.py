@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import pandas as pd
 
-from labkit._internal.number_formatting import format_cores, format_measurement, format_percent, format_quantity
+from labkit._internal.number_formatting import format_number, format_percent, format_quantity
 from labkit.analysis.frames.outside_backend import list_backend_processes
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.results.checkers import host_cpu as checker
@@ -122,7 +122,7 @@ def disturbances(run: Run) -> list[str]:
     others = name_other_programs(mean) + (", labkit among them," if includes_labkit else "")
     consumers = [(others, "used", mean.others or 0.0), ("the hypervisor", "took", mean.stolen or 0.0)]
     listed = [part for part in consumers if part[2] >= 0.01] or consumers[:1]
-    first, *more = [f"{consumer} {verb} {format_cores(amount)}" for consumer, verb, amount in listed]
+    first, *more = [f"{consumer} {verb} {format_number(amount)}" for consumer, verb, amount in listed]
     return [
         f"Disturbed: in {blocks} of {format_quantity(total, 'block')} {first} of {format_quantity(mean.cores, 'core')}"
         f"{''.join(f' and {other}' for other in more)}: these results come from a shared machine."
@@ -226,7 +226,7 @@ def uneven_speed(run: Run) -> list[str]:
     if (speed := compute_slowest_relative_cpu_speed(run)) >= MIN_STEADY_SPEED:
         return []
     return [
-        f"The machine's speed varied: the same fixed task took {format_measurement(1 / speed)} times as "
+        f"The machine's speed varied: the same fixed task took {format_number(1 / speed)} times as "
         "much CPU in one round as in another of the same kind, as happens when virtual machines share cores. "
         "Confidence intervals include this noise; single values do not."
     ]

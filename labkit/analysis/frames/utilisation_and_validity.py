@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal.number_formatting import format_percent_one_decimal, format_quantity
+from labkit._internal.number_formatting import format_percent, format_quantity
 from labkit.analysis.frames import interleaved_time_slices, node_outages, suspensions
 from labkit.analysis.frames.host_cpu import build_unread_cpu_usage, pooled_cpu_usage, split_cpu_usage_by_consumer
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm, list_result_blocks
@@ -223,7 +223,7 @@ def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
         explained = sum((count_explained_errors(run, block) for block in blocks), Counter[str]())
         errors_left, requests_left = row.errors - explained.total(), row.requests - explained.total()
         if errors_left > MAX_ERROR_SHARE * requests_left:
-            percent = format_percent_one_decimal(errors_left / requests_left, signed=False)
+            percent = format_percent(errors_left / requests_left)
             problem = f"{percent} of the requests were errors, more than {100 * MAX_ERROR_SHARE:g} %"
             if explained:
                 problem += f", not counting the {explained.total():,} that operations on the cluster explain"

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal.number_formatting import format_cores, format_number, format_percent
+from labkit._internal.number_formatting import format_number, format_percent
 from labkit.analysis.frames import block_timeline, metric_series, node_time_series, resource_samples, run_time_axis
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
@@ -97,7 +97,7 @@ class WaitProfile:
         average = f"{'at least ' if self.has_gaps else ''}{format_number(averages.sum())}"
         if self._misses_most_cpu:
             return (
-                f"CPU use, {format_cores(self.cpu_cores)} cores, far exceeded the active sessions, {average} on "
+                f"CPU use, {format_number(self.cpu_cores)} cores, far exceeded the active sessions, {average} on "
                 "average, so the servers spent most of their time on CPU that sampling misses, and little in waits."
             )
         if self.observations < _MIN_OBSERVATIONS:

@@ -8,7 +8,7 @@ import pandas as pd
 
 from labkit._internal.full_text_frame import FullTextFrame
 from labkit._internal.names import API
-from labkit._internal.number_formatting import format_measurement
+from labkit._internal.number_formatting import format_number
 from labkit.analysis import frames
 from labkit.analysis.formatting import (
     NotebookOnlyPlaceholder,
@@ -42,10 +42,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
         if len(run.record.arm_backends) > 1:
             rows["workload"] += ", " + rows["arm"].map(arm_label)
         figures = rows.set_index("workload")[list(tables.FIGURES)].rename(columns=tables.FIGURES)
-        texts = {
-            label: values.map("{:,}".format if values.dtype.kind == "i" else format_measurement)
-            for label, values in figures.items()
-        }
+        texts = {label: values.map(format_number) for label, values in figures.items()}
         return FullTextFrame(pd.DataFrame(texts).rename_axis(None))
     frame = tables.headline(run, compact=True)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
@@ -77,5 +74,5 @@ def tabulate_cluster_operations(run: Run) -> pd.DataFrame:
         return NotebookOnlyPlaceholder(build_placeholder_table("operations", "none during the load"))
     return FullTextFrame(
         {"operation": faults["what"].to_numpy()},
-        index=pd.Index(faults["second"].map(format_measurement), name="second"),
+        index=pd.Index(faults["second"].map(lambda second: format_number(second, 4)), name="second"),
     )

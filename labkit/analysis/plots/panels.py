@@ -12,7 +12,7 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.ticker import PercentFormatter
 
-from labkit._internal.number_formatting import format_measurement
+from labkit._internal.number_formatting import format_number
 from labkit.analysis.frames import metric_series
 from labkit.analysis.metric_definitions import METRICS_BY_KEY, MetricDefinition
 from labkit.analysis.plots.legends import set_default_label
@@ -97,9 +97,7 @@ def draw_ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
     marks = [float(frame.loc[np.isclose(frame["share"], q), "latency_ms"].iloc[0]) for q in (0.5, 0.99)]
     separate_colours([ax], curve + ax.plot(marks, [0.5, 0.99], "o", color=colour, markersize=5))
     # The percentiles go in the title: in a narrow panel a label could cover the curve.
-    percentile_labels = "\n".join(
-        f"p{q} {format_measurement(value)} ms" for q, value in zip((50, 99), marks, strict=True)
-    )
+    percentile_labels = "\n".join(f"p{q} {format_number(value)} ms" for q, value in zip((50, 99), marks, strict=True))
     ax.set_title(f"{ax.get_title()}\n{percentile_labels}".strip(), color=darken_for_text(colour))
     data_limits = [other.dataLim for other in ax.get_shared_x_axes().get_siblings(ax) if other.has_data()]
     decades = np.log10(max(limits.x1 for limits in data_limits) / min(limits.x0 for limits in data_limits))

@@ -9,7 +9,7 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from labkit._internal.number_formatting import format_percent_interval, format_percent_one_decimal
+from labkit._internal.number_formatting import format_percent_interval, format_relative_change
 from labkit.analysis.formatting import arm_label, wrap_arm_label
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.plots.legends import set_default_label
@@ -105,7 +105,7 @@ def draw_relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFr
         label = "this run" if "this run" not in ax.get_legend_handles_labels()[1] and not np.isnan(low) else None
         (point,) = ax.plot(estimate, index, "o", color=colour, markersize=7, label=label)
         interval = format_percent_interval(row.relative_low, row.relative_high)
-        set_tooltip(point, f"{format_percent_one_decimal(row.relative)} ({interval}), n = {row.n}")
+        set_tooltip(point, f"{format_relative_change(row.relative)} ({interval}), n = {row.n}")
         users = f", vus {row.vus:g}" if getattr(row, "vus", 0) > 0 else ""
         labels.append(f"{row.workload}{users}\n{METRIC_LABELS.get(row.metric, row.metric)}")
         if original is not None and len(original):

@@ -5,7 +5,7 @@ pandas escapes the cells when it renders a DataFrame as HTML, so text that came 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import pandas as pd
@@ -14,12 +14,13 @@ from labkit._internal.full_text_frame import FullTextFrame
 from labkit._internal.number_formatting import (
     MIB,
     UNKNOWN,
-    format_cores,
+    format_count,
     format_gib,
-    format_measurement,
+    format_number,
+    format_percent,
     format_percent_interval,
-    format_percent_one_decimal,
     format_quantity,
+    format_relative_change,
 )
 from labkit.analysis import frames
 from labkit.analysis.formatting import (
@@ -59,11 +60,17 @@ _OPEN_LOOP_FIGURES = {
     "service_p50_ms": "service p50, ms",
     "service_p99_ms": "service p99, ms",
 }
+_COUNTS = ("requests", "errors", "dropped")
+
+
+def _choose_formatter(figure: str) -> Callable[[float], str]:
+    """Return the function that formats a column of `FIGURES`. A count keeps all its digits."""
+    return format_count if figure in _COUNTS else format_number
 
 
 def figures(frame: pd.DataFrame, *names: str) -> dict[str, pd.Series[str]]:
     """Format the named columns of `frame` as text. Return them by their headings, such as "p99, ms" for `p99_ms`."""
-    return {(FIGURES | _OPEN_LOOP_FIGURES)[name]: frame[name].map(format_measurement) for name in names}
+    return {(FIGURES | _OPEN_LOOP_FIGURES)[name]: frame[name].map(_choose_formatter(name)) for name in names}
 
 
 def by_arm(frame: pd.DataFrame, columns: Mapping[str, Any], *more: str) -> pd.DataFrame:
@@ -101,16 +108,17 @@ def headline(run: Run, arms: Collection[str] = (), *, compact: bool = False) -> 
         by_arm_name = measured[measured["workload"] == workload].set_index("arm")
         original = reference[reference["workload"] == workload].set_index("arm")
         for figure, label in labels.items():
-            row = {arm_label(arm): format_measurement(value) for arm, value in by_arm_name[figure].items()}
+            format_figure = _choose_formatter(figure)
+            row = {arm_label(arm): format_figure(value) for arm, value in by_arm_name[figure].items()}
             for comparison in iter_rows(filter_rows(compared, workload=workload, metric=figure)):
                 shown = [row[arm_label(arm)] for arm in (comparison.against, comparison.arm)]
                 row |= _format_difference_cells(comparison, shown if compact else [], alone=is_only_comparison)
             if figure in original:
                 for arm, value in original[figure].items():
-                    row[f"original: {arm_label(arm)}"] = format_measurement(value)
+                    row[f"original: {arm_label(arm)}"] = format_figure(value)
             if figure in compare.METRICS and set(compare.ARMS) <= set(original.index):
                 change = _relative_change(*(original[figure][arm] for arm in compare.ARMS))
-                row["original: difference"] = format_percent_one_decimal(change)
+                row["original: difference"] = format_relative_change(change)
             rows[workload, label] = row
     table = pd.DataFrame.from_dict(rows, orient="index").fillna("")
     if "compared" in table and not table["compared"].any():
@@ -151,9 +159,9 @@ def _format_difference_cells(comparison: Any, shown: list[str], *, alone: bool) 
 
     The compared figures are omitted if they equal `shown`.
     """
-    change = format_percent_one_decimal(comparison.relative)
+    change = format_relative_change(comparison.relative)
     limits = format_percent_interval(comparison.relative_low, comparison.relative_high)
-    figures = [format_measurement(comparison.baseline), format_measurement(comparison.other)]
+    figures = [format_number(comparison.baseline), format_number(comparison.other)]
     compared = "" if figures == shown or comparison.metric == "errors" else " → ".join(figures)
     if alone:
         return {"compared": compared, "paired difference": change, "95 % interval": limits}
@@ -167,10 +175,10 @@ def turns(run: Run) -> pd.DataFrame:
         (result.workload, arm_label(name)): {
             "nodes": ", ".join(arm.nodes),
             "connections": str(arm.connections),
-            "turn, ms": format_measurement(1000 * result.turn_s),
-            "measured, s": format_measurement(sum(arm.seconds)),
-            "requests/s in turns": format_measurement(arm.rate),
-            "errors": format_measurement(arm.errors),
+            "turn, ms": format_number(1000 * result.turn_s),
+            "measured, s": format_number(sum(arm.seconds)),
+            "requests/s in turns": format_number(arm.rate),
+            "errors": format_count(arm.errors),
         }
         for result in run.record.interleaved
         for name, arm in result.arms.items()
@@ -204,12 +212,13 @@ def two_runs(a: RunGroup, b: RunGroup) -> pd.DataFrame:
         changes = compare.compare_row_pair(pair)
         totals = [compute_request_stats([block for run in group for block in run]) for group in pair.data]
         for figure, label in FIGURES.items():
-            row = {name: format_measurement(float(stats[figure])) for name, stats in zip(names, totals, strict=True)}
+            format_figure = _choose_formatter(figure)
+            row = {name: format_figure(float(stats[figure])) for name, stats in zip(names, totals, strict=True)}
             if figure == "errors":
                 row |= dict.fromkeys(("difference", "95 % interval"), UNKNOWN)
             elif change := changes.get(figure):
-                row = dict(zip(names, map(format_measurement, (change.baseline, change.other)), strict=True))
-                row["difference"] = format_percent_one_decimal(change.relative)
+                row = dict(zip(names, map(format_figure, (change.baseline, change.other)), strict=True))
+                row["difference"] = format_relative_change(change.relative)
                 row["95 % interval"] = format_percent_interval(change.relative_low, change.relative_high)
             rows[pair.workload, pair.format_arm_and_conditions(), label] = row
     return pd.DataFrame.from_dict(rows, orient="index").fillna("")
@@ -244,7 +253,7 @@ def bottleneck(run: Run) -> pd.DataFrame:
         if len(larger_pools):
             pool_changes = iter_rows(filter_rows(larger_pools, workload=row.workload, arm=row.arm))
             cells = [
-                f"{format_measurement(change.before)} → {format_measurement(change.after)}: {_format_change(change)}"
+                f"{format_number(change.before)} → {format_number(change.after)}: {_format_change(change)}"
                 for change in pool_changes
             ]
             effects[_MORE_CONNECTIONS_COLUMN] = "; ".join(cells) or "not measured"
@@ -260,7 +269,7 @@ _MORE_CONNECTIONS_COLUMN = "more connections, in the measured rounds"
 
 
 def _format_change(change: Any) -> str:
-    return f"{format_percent_one_decimal(change.relative)} ({format_percent_interval(change.low, change.high)})"
+    return f"{format_relative_change(change.relative)} ({format_percent_interval(change.low, change.high)})"
 
 
 def utilisation(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
@@ -272,12 +281,10 @@ def utilisation(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     parts = [name for name in _CPU_CONSUMERS if name in usage]
     servers = [name for name in usage.columns if name.endswith("_cores") and name not in _CPU_CONSUMERS]
     columns = {
-        **{f"{name.removesuffix('_cores')}, cores": usage[name].map(format_cores) for name in servers},
-        **{f"{_CPU_CONSUMERS[name]}, cores": usage[name].map(format_cores) for name in parts},
-        "connections in use": usage["pool_busy"].map(lambda share: format_percent_one_decimal(share, signed=False)),
-        "wait, share of latency": usage["wait_share"].map(
-            lambda share: format_percent_one_decimal(share, signed=False)
-        ),
+        **{f"{name.removesuffix('_cores')}, cores": usage[name].map(format_number) for name in servers},
+        **{f"{_CPU_CONSUMERS[name]}, cores": usage[name].map(format_number) for name in parts},
+        "connections in use": usage["pool_busy"].map(format_percent),
+        "wait, share of latency": usage["wait_share"].map(format_percent),
     }
     return by_arm(usage, columns)
 
@@ -301,11 +308,11 @@ def littles_law(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
             build_placeholder_table("users", "open-loop workload: there is no fixed number of users")
         )
     columns = {
-        "users": results["vus"].map(format_measurement),
-        "answers/s": results["answers_per_s"].map(format_measurement),
-        "mean time, s": results["mean_s"].map(format_measurement),
-        "answers/s × mean time": results["in_flight"].map(format_measurement),
-        "deviation": (results["deviation_percent"] / 100).map(format_percent_one_decimal),
+        "users": results["vus"].map(format_count),
+        "answers/s": results["answers_per_s"].map(format_number),
+        "mean time, s": results["mean_s"].map(format_number),
+        "answers/s × mean time": results["in_flight"].map(format_number),
+        "deviation": (results["deviation_percent"] / 100).map(format_relative_change),
         f"within {MAX_DEVIATION_PERCENT:g} %": results["ok"].map({True: "yes", False: "no"}),
     }
     return by_arm(results, columns)
@@ -325,7 +332,7 @@ def disk_space(run: Run) -> pd.DataFrame:
     labels = {"data_directory_bytes": "data directory with pg_wal", "pg_wal_bytes": "pg_wal"}
     columns = {
         f"{labels[str(metric)]}, {moment}, MiB": rows.set_index("node")[moment].map(
-            lambda size: format_measurement(size / MIB)
+            lambda size: format_number(size / MIB)
         )
         for metric, rows in sizes.groupby("metric")
         for moment in ("first", "last")
@@ -398,7 +405,7 @@ def _collect_run_conditions(run: Run) -> dict[str, str]:
         "servers": f"{servers}, {record.provider}",
         **_describe_backends(run),
         "checksums": _describe_checksums(run),
-        "sampling cost": record.sampler and f"{format_measurement(100 * record.sampler.cost_fraction)} % of a core",
+        "sampling cost": record.sampler and f"{format_number(100 * record.sampler.cost_fraction)} % of a core",
     }
     if host and host.engine_cores:
         facts["load average and host CPU"] = (

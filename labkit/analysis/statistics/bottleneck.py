@@ -38,11 +38,11 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.number_formatting import (
-    format_cores,
-    format_measurement,
+    format_count,
+    format_number,
     format_percent_interval,
-    format_percent_one_decimal,
     format_quantity,
+    format_relative_change,
     join_with_and,
 )
 from labkit.analysis.frames import node_outages
@@ -230,7 +230,7 @@ class _InterventionEffect:
             return self.description
         rounds = "" if self.kind == "short" else f", {self.rounds}"
         limits = format_percent_interval(self.low, self.high)
-        return f"{self.description} {format_percent_one_decimal(self.relative)} ({limits}{rounds})"
+        return f"{self.description} {format_relative_change(self.relative)} ({limits}{rounds})"
 
     @property
     def rounds(self) -> str:
@@ -240,7 +240,7 @@ class _InterventionEffect:
     def gain_description(self) -> str:
         """The changed setting as text, followed by its gain in percent, confidence interval and number of rounds."""
         limits = f"95 % interval {format_percent_interval(self.low, self.high)}, {self.rounds}"
-        return f"{self.description} ({format_percent_one_decimal(self.relative)}, {limits})"
+        return f"{self.description} ({format_relative_change(self.relative)}, {limits})"
 
 
 def _collect_intervention_effects(short: Sequence[Any], larger_pools: Sequence[Any]) -> list[_InterventionEffect]:
@@ -263,7 +263,7 @@ def _collect_intervention_effects(short: Sequence[Any], larger_pools: Sequence[A
 
 
 def _describe_connections(row: Any) -> str:
-    return f"{format_quantity(row.after, 'connection')} instead of {format_measurement(row.before)}"
+    return f"{format_quantity(row.after, 'connection')} instead of {format_count(row.before)}"
 
 
 def _identify_bottleneck(
@@ -289,7 +289,7 @@ def _identify_bottleneck(
     for period, blocks in blocks_by_period.items():
         period_usage = pooled_cpu_usage(run, blocks)
         if period_usage is not None and period_usage.has_interference:
-            cores = f"{format_cores(period_usage.external_cores)} of {format_quantity(period_usage.cores, 'core')}"
+            cores = f"{format_number(period_usage.external_cores)} of {format_quantity(period_usage.cores, 'core')}"
             return UNKNOWN, f"{name_other_programs(period_usage)} used {cores} {period}"
     if gains := [change for change in changes if classify_gain(change.low, change.high) == "gain"]:
         gains.sort(key=lambda change: -change.low)
@@ -363,5 +363,5 @@ def _describe_cpu_usage(usage: HostCpu) -> str:
         name_other_programs(usage): usage.others,
         "stolen": usage.stolen,
     }
-    consumers = ", ".join(f"{name} {format_cores(value)}" for name, value in parts.items() if value and value >= 0.005)
-    return f"{format_cores(usage.cores - usage.idle)} of {format_quantity(usage.cores, 'core')} ({consumers})"
+    consumers = ", ".join(f"{name} {format_number(value)}" for name, value in parts.items() if value and value >= 0.005)
+    return f"{format_number(usage.cores - usage.idle)} of {format_quantity(usage.cores, 'core')} ({consumers})"

@@ -12,7 +12,6 @@ import numpy.typing as npt
 
 from labkit._internal.names import remove_budget_suffix
 from labkit._internal.number_formatting import (
-    Rounding,
     finite_or_none,
     format_abs_percent,
     format_change_interval,
@@ -185,11 +184,11 @@ def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: s
     max_gain = max(_get_gain_bounds(row)[1] for row in rows)
     if len(better) == len(rows):
         summary = _describe_change(rows, measure_name)
-        bound = f"The gain is at least {_format_effect_size(min_gain, math.floor)}."
+        bound = f"The gain is at least {format_abs_percent(min_gain, math.floor)} %."
         return GainVerdict("gain", f"Yes: {summary}.", bound, summary)
     if len(worse) == len(rows):
         summary = _describe_change(rows, measure_name)
-        bound = f"The loss is at least {_format_effect_size(max_gain, math.floor)}."
+        bound = f"The loss is at least {format_abs_percent(max_gain, math.floor)} %."
         return GainVerdict("loss", f"No: {summary}.", bound, summary)
     unchanged = [row for row in rows if row.substantial_direction == "nothing"]
     if better:
@@ -262,10 +261,6 @@ def _get_gain_bounds(row: KeyFigure) -> tuple[float, float]:
     """Return the smallest and the largest gain within the row's confidence interval."""
     low, high = row.low or 0.0, row.high or 0.0
     return (low, high) if row.better == "more" else (-high, -low)
-
-
-def _format_effect_size(share: float, rounding: Rounding) -> str:
-    return f"{format_abs_percent(share, rounding)} %"
 
 
 def _describe_change(rows: Sequence[KeyFigure], measure_name: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import cache
 
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.animation import (
     ActionButton,
     Frame,
@@ -14,7 +15,6 @@ from labkit.analysis.animation import (
     ServerView,
     Tone,
     failure_span,
-    format_count,
     format_loss,
 )
 from labkit.course.playground import actions, narration
@@ -94,11 +94,11 @@ def _describe_missing_orders(server: ServerState) -> RichText:
         return ()
     if server.needs_rejoin and not server.has_primary_role:
         # Do not highlight this count in red, which would suggest data loss.
-        return (f"{format_count(server.lacks, 'order')} behind",)
+        return (f"{format_quantity(server.lacks, 'order')} behind",)
     if not server.follows or server.needs_rejoin:
         return ()
     # Say "up to", because the replica may have received more orders between its last poll and its failure.
-    return "up to ", failure_span(format_count(server.lacks, "order")), " missing"
+    return "up to ", failure_span(format_quantity(server.lacks, "order")), " missing"
 
 
 def _build_buttons(state: ClusterState, server: ServerState, step: SuggestedStep) -> tuple[ActionButton, ...]:

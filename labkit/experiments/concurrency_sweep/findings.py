@@ -7,10 +7,12 @@ import pandas as pd
 
 from labkit._internal.number_formatting import (
     UNKNOWN,
-    format_interval,
-    format_measurement,
-    format_percent_one_decimal,
+    format_count,
+    format_number,
+    format_percent,
     format_quantity,
+    format_relative_change,
+    format_value_interval,
 )
 from labkit.analysis import frames
 from labkit.analysis.formatting import TextTable, arm_label, format_arm_with_article
@@ -33,7 +35,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     return pd.DataFrame(
         {
             "arm": frame["arm"].map(arm_label),
-            "users": frame["vus"].map(format_measurement),
+            "users": frame["vus"].map(format_count),
             **tables.figures(frame, "requests_per_s", "p50_ms", "p99_ms", "errors"),
         }
     ).set_index(["arm", "users"])
@@ -45,21 +47,21 @@ def tabulate_usl_fits(run: Run) -> pd.DataFrame:
     for row in iter_rows(compute_usl_parameters(run)):
         law = {
             "λ, requests/s of one user": (
-                f"{format_measurement(row.lam)} ({format_interval(row.lam_low, row.lam_high)})"
+                f"{format_number(row.lam)} ({format_value_interval(row.lam_low, row.lam_high)})"
             ),
             "σ, contention": _format_coefficient(row.sigma, row.sigma_low, row.sigma_high, ".4f"),
             "κ, coherency": _format_coefficient(row.kappa, row.kappa_low, row.kappa_high, ".1e"),
-            "knee, users": "none" if row.knee > row.most_users else format_measurement(row.knee),
-            "highest requests/s by the law": format_measurement(row.peak_per_s),
+            "knee, users": "none" if row.knee > row.most_users else format_number(row.knee),
+            "highest requests/s by the law": format_number(row.peak_per_s),
         }
         rows[arm_label(row.arm)] = {
             "highest requests/s measured": (
-                f"{format_measurement(row.highest_per_s)} at {format_quantity(row.highest_at, 'user')}"
+                f"{format_number(row.highest_per_s)} at {format_quantity(row.highest_at, 'user')}"
             ),
             "the law misses most": (
-                f"by {format_percent_one_decimal(row.missed)} at {format_quantity(row.missed_at, 'user')}"
+                f"by {format_relative_change(row.missed)} at {format_quantity(row.missed_at, 'user')}"
             ),
-            "it may miss": f"by {format_percent_one_decimal(row.allowed, signed=False)}",
+            "it may miss": f"by {format_percent(row.allowed)}",
             "the law fits": "yes" if row.fits else "no" if row.determined else "no: its parameters are undetermined",
         } | (law if row.fits else dict.fromkeys(law, UNKNOWN))
     return TextTable(rows)

@@ -7,7 +7,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from labkit._internal import names
-from labkit._internal.number_formatting import format_measurement
+from labkit._internal.number_formatting import format_number
 from labkit.analysis.formatting import wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
@@ -32,7 +32,7 @@ def draw_throughput_ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
             )
             top = max(top, row.high)
         has_ratio = not np.isnan(row.ratio)
-        label = (f"{format_measurement(row.ratio)} ×\n" if has_ratio else "") + format_measurement(row.requests_per_s)
+        label = (f"{format_number(row.ratio)} ×\n" if has_ratio else "") + format_number(row.requests_per_s)
         # Keep the label above the horizontal line that marks the primary alone (ratio 1).
         label_position = (position, max(top, 1.0) if has_ratio else 0.0)
         ax.annotate(

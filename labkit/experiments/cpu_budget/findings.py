@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import names
-from labkit._internal.number_formatting import format_interval, format_measurement
+from labkit._internal.number_formatting import format_number, format_value_interval
 from labkit.analysis import frames
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.measured_blocks import list_result_blocks
@@ -72,9 +72,9 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     rows = {
         (row.workload, arm_label(row.arm)): {
             "nodes": str(row.nodes),
-            "requests/s": format_measurement(row.requests_per_s),
-            "× primary alone": format_measurement(row.ratio),
-            "95 % interval": format_interval(row.low, row.high),
+            "requests/s": format_number(row.requests_per_s),
+            "× primary alone": format_number(row.ratio),
+            "95 % interval": format_value_interval(row.low, row.high),
         }
         for row in iter_rows(compute_speedups(run))
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
@@ -10,7 +11,7 @@ from matplotlib.axes import Axes
 from matplotlib.colors import LogNorm
 from matplotlib.lines import Line2D
 
-from labkit._internal.number_formatting import format_percent_one_decimal
+from labkit._internal.number_formatting import format_percent
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
     BLACK,
@@ -101,7 +102,7 @@ def _draw_loss_heat_map(ax: Axes, cells: pd.DataFrame, modes: list[str], levels:
             )
             label += _abbreviate_count(row.lost_p50) + spread
         else:
-            label += f"rate\n≤ {format_percent_one_decimal(row.bound, signed=False)}"
+            label += f"rate\n≤ {format_percent(row.bound, math.ceil)}"
         on_square = WHITE if row.lost_max > max_lost**0.6 else BLACK
         colour = on_square if row.losing else theme.black
         ax.text(j, i, label, ha="center", va="center", fontsize=scale_font(), color=colour)

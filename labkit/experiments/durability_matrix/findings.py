@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
@@ -9,9 +10,9 @@ import pandas as pd
 
 from labkit._internal.number_formatting import (
     UNKNOWN,
-    format_count_or_median,
-    format_measurement,
-    format_percent_one_decimal,
+    format_count,
+    format_number,
+    format_percent,
 )
 from labkit._internal.percentiles import percentile
 from labkit.analysis import frames
@@ -59,13 +60,13 @@ def tabulate_results(run: Run) -> pd.DataFrame:
         rows[f"{row.mode}/{row.level}", row.fault] = {
             "trials": f"{row.trials}",
             "that lost": f"{row.losing}" if row.judged else UNKNOWN,
-            "rate at most": format_percent_one_decimal(row.bound, signed=False),
-            "rows lost, median": format_count_or_median(row.lost_p50) if row.judged else UNKNOWN,
+            "rate at most": format_percent(row.bound, math.ceil),
+            "rows lost, median": format_count(row.lost_p50) if row.judged else UNKNOWN,
             "most": f"{row.lost_max:,}" if row.judged else UNKNOWN,
             "of rows": f"{row.acknowledged:,}" if row.judged else UNKNOWN,
-            "outage p50, ms": format_measurement(row.rto_p50_ms),
-            "longest, ms": format_measurement(row.rto_max_ms),
-            "commit p50, ms": format_measurement(row.commit_p50_ms),
+            "outage p50, ms": format_number(row.rto_p50_ms),
+            "longest, ms": format_number(row.rto_max_ms),
+            "commit p50, ms": format_number(row.commit_p50_ms),
         }
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
@@ -79,10 +80,10 @@ def tabulate_outages(run: Run) -> pd.DataFrame:
         rows[fault, WAITING_LABELS[bool(waited)]] = {
             "trials": f"{len(group)}",
             "timed": f"{len(rto)}",
-            "outage p50, ms": format_measurement(percentile(rto, 50)) if len(rto) > 1 else UNKNOWN,
-            "p99, ms": format_measurement(percentile(rto, 99)) if len(rto) >= _MIN_TRIALS_FOR_P99 else UNKNOWN,
-            "longest, ms": format_measurement(float(rto.max())),
-            "a whole trial, p50, s": format_measurement(percentile(group["took_s"].dropna(), 50)),
+            "outage p50, ms": format_number(percentile(rto, 50)) if len(rto) > 1 else UNKNOWN,
+            "p99, ms": format_number(percentile(rto, 99)) if len(rto) >= _MIN_TRIALS_FOR_P99 else UNKNOWN,
+            "longest, ms": format_number(float(rto.max())),
+            "a whole trial, p50, s": format_number(percentile(group["took_s"].dropna(), 50)),
         }
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 

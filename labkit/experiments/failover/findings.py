@@ -9,7 +9,7 @@ import pandas as pd
 
 from labkit._internal.lsn import format_lsn
 from labkit._internal.names import APPEND_ROWS
-from labkit._internal.number_formatting import UNKNOWN, format_integer, format_measurement
+from labkit._internal.number_formatting import UNKNOWN, format_count, format_number
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.per_run_cache import cache_per_run
@@ -125,9 +125,9 @@ def tabulate_step_times(run: Run) -> pd.DataFrame:
     frame = load_step_times(run)
     table = TextTable(
         {
-            "ms after": frame["at_ms"].map(format_measurement),
+            "ms after": frame["at_ms"].map(lambda ms: format_number(ms if ms < 1000 else round(ms))),
             "what": frame["words"],
-            "took, ms": frame["took_ms"].map(format_measurement),
+            "took, ms": frame["took_ms"].map(format_number),
         }
     )
     return TextTable(table.set_index("ms after"))
@@ -146,11 +146,11 @@ def tabulate_promotion_candidates(run: Run) -> pd.DataFrame:
                 "answers": _format_yes_or_no(row.answers),
                 "received": _format_lsn(row.received),
                 "replayed": _format_lsn(row.replayed),
-                "behind the best, bytes": format_integer(row.behind_best_bytes),
-                "behind the primary's last answer, bytes": format_integer(row.behind_primary_bytes),
-                "timeline": format_integer(row.timeline),
+                "behind the best, bytes": format_count(row.behind_best_bytes),
+                "behind the primary's last answer, bytes": format_count(row.behind_primary_bytes),
+                "timeline": format_count(row.timeline),
                 "replay paused": _format_yes_or_no(row.replay_paused),
-                "priority": format_integer(row.priority),
+                "priority": format_count(row.priority),
                 "chosen by": row.chosen_by or UNKNOWN,
             }
         )
@@ -188,15 +188,15 @@ def tabulate_writes_by_outcome(run: Run) -> pd.DataFrame:
     for outcome, label in outcome_labels.items():
         matching_writes = writes[writes["outcome"] == outcome]
         rows[label] = {
-            "transactions": format_integer(len(matching_writes)),
-            "rows": format_integer(len(audit.collect_distinct_keys(matching_writes))),
+            "transactions": format_count(len(matching_writes)),
+            "rows": format_count(len(audit.collect_distinct_keys(matching_writes))),
         }
     not_connected = block.sqlstates.get(CANNOT_CONNECT, 0)
-    rows["not sent: no connection"] = {"transactions": format_integer(not_connected), "rows": UNKNOWN}
-    rate = format_measurement(block.rate_per_s)
+    rows["not sent: no connection"] = {"transactions": format_count(not_connected), "rows": UNKNOWN}
+    rate = format_number(block.rate_per_s)
     rows["acknowledged rows per second before the fault"] = {"transactions": "", "rows": rate}
     for name, count in REFERENCE_REPORT_COUNTS.items():
-        rows[f"original: {name}"] = {"transactions": format_integer(count), "rows": ""}
+        rows[f"original: {name}"] = {"transactions": format_count(count), "rows": ""}
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
@@ -229,7 +229,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     """Count the rows by audit result (kept, lost and so on), with one column per server that was read back."""
     by_view = audit_all_servers(run)
     table = {
-        AUDITED_SERVER_LABELS[view]: {AUDIT_CLASS_LABELS[c]: format_integer(n) for c, n in a.counts.items()}
+        AUDITED_SERVER_LABELS[view]: {AUDIT_CLASS_LABELS[c]: format_count(n) for c, n in a.counts.items()}
         for view, a in by_view.items()
     }
     frame = pd.DataFrame(table)

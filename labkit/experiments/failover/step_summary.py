@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from labkit._internal.number_formatting import format_measurement
+from labkit._internal.number_formatting import format_number
 from labkit.analysis.animation import Frame, ReplayClip, build_replay_cell_output, render_replay_html, to_plain_text
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
@@ -41,7 +41,7 @@ class StepSummary:
 
     def __str__(self) -> str:
         rows = [
-            f"{x.at_s:,.3f} s  {x.description}" + (f"  ({format_measurement(x.took_ms)} ms)" if x.took_ms else "")
+            f"{x.at_s:,.3f} s  {x.description}" + (f"  ({format_number(x.took_ms)} ms)" if x.took_ms else "")
             for x in self
         ]
         return "\n".join([self.step.name, *(f"  {row}" for row in rows or [self.empty_text])])
@@ -54,7 +54,7 @@ class StepSummary:
             return f"<p>{html.escape(self.empty_text)}</p>"
         rows = "".join(
             f"<tr><th>{x.at_s:,.3f}</th><td>{html.escape(x.description)}</td>"
-            f"<td>{'' if x.took_ms is None else format_measurement(x.took_ms)}</td></tr>"
+            f"<td>{'' if x.took_ms is None else format_number(x.took_ms)}</td></tr>"
             for x in self
         )
         head = "<tr><th>at, s</th><th>what</th><th>took, ms</th></tr>"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit._internal.full_text_frame import FullTextFrame
-from labkit._internal.number_formatting import format_measurement
+from labkit._internal.number_formatting import format_number
 from labkit.analysis import frames
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
@@ -53,7 +53,7 @@ def tabulate_rounds(run: Run) -> pd.DataFrame:
     frame = frames.rounds(run).assign(number=lambda rows: rows["round"] + 1)
     unrecorded = _list_unrecorded_columns(run)
     shown = [name for name in ("requests_per_s", "mean_ms", "p50_ms", "p99_ms", "errors") if name not in unrecorded]
-    columns = {"seconds": frame["measured_s"].map(format_measurement), **tables.figures(frame, *shown)}
+    columns = {"seconds": frame["measured_s"].map(format_number), **tables.figures(frame, *shown)}
     if any(block.files for block in list_imported_blocks(run)):
         columns["files"] = pd.Series([", ".join(block.files) for block in list_imported_blocks(run)])
     return FullTextFrame(tables.by_arm(frame, columns, "number"))

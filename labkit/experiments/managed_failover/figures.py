@@ -10,7 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
-from labkit._internal.number_formatting import UNKNOWN, format_integer, format_measurement, format_quantity
+from labkit._internal.number_formatting import UNKNOWN, format_count, format_number, format_quantity
 from labkit._internal.sync_replication_setting import ASYNC
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, PHASES, longest_dual_primary_ns
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -285,7 +285,7 @@ def _format_node_label(block: ManagedFailoverBlock, node: str) -> str:
     spans = [span for span in block.acknowledged if span.node == node]
     rows, survived = sum(span.rows for span in spans), [span.survived for span in spans]
     lost = None if None in survived else rows - sum(rows_kept or 0 for rows_kept in survived)
-    loss_line = f"\n{format_integer(lost)} lost" if rows and lost is not None else ""
+    loss_line = f"\n{format_count(lost)} lost" if rows and lost is not None else ""
     return f"{node}: {format_quantity(rows, 'row')}{loss_line}"
 
 
@@ -295,6 +295,6 @@ def _describe_primaries(block: ManagedFailoverBlock) -> str:
         rows = sum(split_brain.acknowledged.values())
         return f"Two nodes acknowledged {format_quantity(rows, 'row')} at the same time"
     if (overlap_ns := longest_dual_primary_ns(block.claims)) > 0:
-        seconds = format_measurement(overlap_ns / 1e9)
+        seconds = format_number(overlap_ns / 1e9)
         return f"Two nodes claimed to be primary for {seconds} s, but never both acknowledged rows"
     return "One primary at a time"

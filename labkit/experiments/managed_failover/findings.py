@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -12,8 +13,8 @@ import pandas as pd
 from labkit._internal.number_formatting import (
     UNKNOWN,
     format_duration,
-    format_measurement,
-    format_percent_one_decimal,
+    format_number,
+    format_percent,
     format_quantity,
 )
 from labkit.analysis.formatting import TextTable
@@ -307,7 +308,7 @@ def build_table_by_manager_and_fault(run: Run, format_row: Callable[[Any], dict[
 
 def format_seconds(ms: float) -> str:
     """Format milliseconds as seconds, with a dash for NaN and `no end` for infinity."""
-    return "no end" if np.isinf(ms) else format_measurement(ms / 1e3)
+    return "no end" if np.isinf(ms) else format_number(ms / 1e3)
 
 
 def format_seconds_with_unit(ms: float) -> str:
@@ -395,7 +396,7 @@ def _recommend_lossless(candidates: pd.DataFrame) -> list[ManagerRecommendation]
     if not lossless:
         return [ManagerRecommendation(goal, "none of them", "each lost rows, although commits waited for a replica")]
     min_failovers = min(row.failovers_waiting for row in lossless)
-    bound = format_percent_one_decimal(proportion_upper_bound(0, min_failovers), signed=False)
+    bound = format_percent(proportion_upper_bound(0, min_failovers), math.ceil)
     evidence = (
         f"where commits waited for a replica, in {format_quantity(min_failovers, 'failover')} "
         f"or more of each: at most {bound} lose any"

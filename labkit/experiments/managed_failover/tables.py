@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
 import pandas as pd
 
-from labkit._internal.number_formatting import UNKNOWN, format_integer, format_measurement, format_percent_one_decimal
+from labkit._internal.number_formatting import (
+    UNKNOWN,
+    format_count,
+    format_number,
+    format_percent,
+)
 from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.managed_trials import PHASES, get_manager_presets, tabulate_managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -36,9 +42,7 @@ def tabulate_outages(run: Run) -> pd.DataFrame:
             "longest, s": format_seconds(row.rto_max_ms),
             "without an end": f"{row.endless}" if row.timed else UNKNOWN,
             "writers add, s": format_seconds(row.client_ms),
-            "promised, s": _format_range(
-                format_measurement(row.promised_low_s), format_measurement(row.promised_high_s)
-            ),
+            "promised, s": _format_range(format_number(row.promised_low_s), format_number(row.promised_high_s)),
             "outside": _describe_outages_outside_range(row) or "none" if _has_documented_range(row) else UNKNOWN,
         },
     )
@@ -52,8 +56,8 @@ def tabulate_lost_rows(run: Run) -> pd.DataFrame:
             "that lost rows": format_count_of_total(row.losing, row.judged),
             "failovers that did": format_count_of_total(row.failovers_losing, row.failovers),
             "rate at most": _format_upper_bound(row.failovers_losing, row.failovers),
-            "most lost": format_integer(row.lost_max) if row.judged else UNKNOWN,
-            "of rows": format_integer(row.acknowledged) if row.judged else UNKNOWN,
+            "most lost": format_count(row.lost_max) if row.judged else UNKNOWN,
+            "of rows": format_count(row.acknowledged) if row.judged else UNKNOWN,
         },
     )
 
@@ -65,7 +69,7 @@ def tabulate_primary_restarts(run: Run) -> pd.DataFrame:
             "trials": f"{row.trials}",
             "outage, s": _format_range(format_seconds(row.rto_min_ms), format_seconds(row.rto_max_ms)),
             "that lost rows": format_count_of_total(row.losing, row.judged),
-            "most lost": format_integer(row.lost_max) if row.judged else UNKNOWN,
+            "most lost": format_count(row.lost_max) if row.judged else UNKNOWN,
         }
         for row in iter_rows(summarize_primary_restarts(run))
     }
@@ -86,7 +90,7 @@ def tabulate_failover_phases(run: Run) -> pd.DataFrame:
         documented = declaration.phases.get(row.fault, {}) if declaration else {}
         phase_times: dict[str, str] = {phase: format_seconds(getattr(row, f"{phase}_ms")) for phase in PHASES}
         for phase, (low, high) in documented.items():
-            phase_times[phase] += f" ({format_measurement(low)} … {format_measurement(high)})"
+            phase_times[phase] += f" ({format_number(low)} … {format_number(high)})"
         phase_times["takes writes"] = format_seconds(row.writable_ms)
         if row.timed and not row.stopped:
             return {"writes stopped": "never", **phase_times, "first write": ""}
@@ -106,8 +110,8 @@ def tabulate_split_brains(run: Run) -> pd.DataFrame:
         lambda row: {
             "two said so": format_count_of_total(row.claimed_by_two, row.claims),
             "two acknowledged rows": format_count_of_total(row.divided, row.trials),
-            "rows then": format_integer(row.by_two) if row.divided else "",
-            "of them survived": format_integer(row.by_two_survived) if row.divided else "",
+            "rows then": format_count(row.by_two) if row.divided else "",
+            "of them survived": format_count(row.by_two_survived) if row.divided else "",
         },
     )
 
@@ -174,7 +178,7 @@ def _describe_outages_outside_range(row: Any) -> str:
 
 
 def _format_upper_bound(hits: int, total: int) -> str:
-    return format_percent_one_decimal(proportion_upper_bound(hits, total), signed=False) if total else UNKNOWN
+    return format_percent(proportion_upper_bound(hits, total), math.ceil) if total else UNKNOWN
 
 
 def _format_range(low: str, high: str) -> str:

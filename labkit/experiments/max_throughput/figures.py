@@ -5,7 +5,7 @@ from __future__ import annotations
 import pandas as pd
 from matplotlib.ticker import MaxNLocator
 
-from labkit._internal.number_formatting import format_measurement
+from labkit._internal.number_formatting import format_number
 from labkit.analysis.plots.style import (
     PLAIN_FORMATTER,
     FigureSize,
@@ -41,7 +41,7 @@ def plot_rate_search(
         set_log_axis(below, "y", make_count_tick_formatter())
         below.xaxis.set_major_locator(MaxNLocator(integer=True))
         if found_per_s is not None:
-            label = f"maximum rate, {format_measurement(found_per_s)}/s"
+            label = f"maximum rate, {format_number(found_per_s)}/s"
             above.axvline(found_per_s, color=theme.blue, linewidth=1, label=label)
             below.axhline(found_per_s, color=theme.blue, linewidth=1)
         sheet.legend(*above.get_legend_handles_labels(), loc="outside upper center", ncols=2)

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.full_text_frame import FullTextFrame
-from labkit._internal.number_formatting import format_measurement
+from labkit._internal.number_formatting import format_number
 from labkit.analysis import frames
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
@@ -54,9 +54,9 @@ def tabulate_results(run: Run) -> pd.DataFrame:
             "trial": range(1, len(trials) + 1),
             "phase": trials["phase"],
             **tables.figures(trials, "offered_per_s"),
-            "answered/s": trials["requests_per_s"].map(format_measurement),
+            "answered/s": trials["requests_per_s"].map(format_number),
             **tables.figures(trials, "p50_ms", "p99_ms", "service_p99_ms"),
-            "generator, % of a core": trials["generator_cpu_percent"].map(format_measurement),
+            "generator, % of a core": trials["generator_cpu_percent"].map(format_number),
             "holds": trials["holds"].map({True: "yes", False: "no"}),
             "because of": trials["reasons"],
         }

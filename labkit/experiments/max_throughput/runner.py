@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from dataclasses import replace
 
-from labkit._internal.number_formatting import format_measurement
+from labkit._internal.number_formatting import format_number
 from labkit._internal.percentiles import percentile
 from labkit.experiments.max_throughput.parameters import MaxThroughput
 from labkit.kit.measuring.prepared_load import prepare_read_load
@@ -63,7 +63,7 @@ def _list_failure_reasons(run: Run, block: LoadBlock, limit_ms: float) -> list[s
     if not len(latency):
         reasons.append("no right answer")
     elif (p99 := percentile(latency, 99)) > limit_ms:
-        reasons.append(f"p99 {format_measurement(p99)} ms")
+        reasons.append(f"p99 {format_number(p99)} ms")
     if block.dropped:
         reasons.append(f"{block.dropped:,} dropped")
     errors = sum(count for state, count in block.sqlstates.items() if state != SQLSTATE_DROPPED)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit._internal.number_formatting import format_measurement
+from labkit._internal.number_formatting import format_number
 from labkit._internal.percentiles import percentile, percentiles
 from labkit.analysis import frames
 from labkit.analysis.frames.measured_blocks import (
@@ -50,8 +50,8 @@ def tabulate_cold_start_latency(run: Run) -> pd.DataFrame:
         "after it": latency[due_s >= COLD_PERIOD_S],
     }
     for name, latencies in periods.items():
-        p50, p99, slowest = map(format_measurement, percentiles(latencies, 50, 99, 100).tolist())
-        requests = format_measurement(len(latencies))
+        p50, p99, slowest = map(format_number, percentiles(latencies, 50, 99, 100).tolist())
+        requests = format_number(len(latencies))
         rows[name] = {"requests": requests, "p50, ms": p50, "p99, ms": p99, "max, ms": slowest}
     return pd.DataFrame.from_dict(rows, orient="index")
 
@@ -62,8 +62,8 @@ def tabulate_averaged_vs_true_p99(run: Run) -> pd.DataFrame:
     return pd.DataFrame(
         {
             "span, s": frame["span_s"].map("{:g}".format),
-            "mean of the spans' p99, ms": frame["averaged_ms"].map(format_measurement),
-            "p99 of all requests, ms": frame["pooled_ms"].map(format_measurement),
+            "mean of the spans' p99, ms": frame["averaged_ms"].map(format_number),
+            "p99 of all requests, ms": frame["pooled_ms"].map(format_number),
         }
     ).set_index("span, s")
 

@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.names import APPEND_ROWS
-from labkit._internal.number_formatting import format_interval, format_measurement, format_quantity
+from labkit._internal.number_formatting import format_number, format_quantity, format_value_interval
 from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -108,8 +108,8 @@ def tabulate_latency_cost_per_level(run: Run) -> pd.DataFrame:
     """Return `latency_cost_per_level`, formatted for display."""
     rows = {
         (row.before, row.after): {
-            "a commit takes, times": format_measurement(row.ratio),
-            "95 % interval": format_interval(row.low, row.high),
+            "a commit takes, times": format_number(row.ratio),
+            "95 % interval": format_value_interval(row.low, row.high),
             "slower": _describe_slowdown(row.ratio, row.low, row.high),
         }
         for row in iter_rows(latency_cost_per_level(run))
@@ -135,11 +135,11 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate the commit latency and throughput of each replication mode and synchronous_commit level."""
     rows = {
         row.label: {
-            "commit p50, ms": format_measurement(row.commit_p50_ms),
-            "95 % interval": format_interval(row.commit_p50_ms_low, row.commit_p50_ms_high),
-            "commit p99, ms (median of rounds)": format_measurement(row.commit_p99_ms),
-            "rows/s": format_measurement(row.rate_per_s),
-            "95 % interval ": format_interval(row.rate_per_s_low, row.rate_per_s_high),
+            "commit p50, ms": format_number(row.commit_p50_ms),
+            "95 % interval": format_value_interval(row.commit_p50_ms_low, row.commit_p50_ms_high),
+            "commit p99, ms (median of rounds)": format_number(row.commit_p99_ms),
+            "rows/s": format_number(row.rate_per_s),
+            "95 % interval ": format_value_interval(row.rate_per_s_low, row.rate_per_s_high),
             "rounds": str(row.rounds),
         }
         for row in iter_rows(summarize_commit_costs(run))
@@ -154,9 +154,9 @@ def tabulate_commits_with_stopped_replicas(run: Run) -> pd.DataFrame:
             "mode": commit.mode,
             "stopped": ", ".join(commit.stopped) or "none",
             "sync_state": ", ".join(f"{node} {state}" for node, state in commit.states.items()) or "no replica",
-            "a commit": f"{format_measurement(commit.commit_ms)} ms"
+            "a commit": f"{format_number(commit.commit_ms)} ms"
             if commit.commit_ms is not None
-            else f"still waits after {format_measurement(run.parameter('deadline_s', float))} s",
+            else f"still waits after {format_number(run.parameter('deadline_s', float))} s",
             "row is later on": ", ".join(commit.later_on_replicas) or "no replica",
         }
         for commit in run.record.demonstrations

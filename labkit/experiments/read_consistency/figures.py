@@ -14,7 +14,7 @@ from matplotlib.patches import Patch
 from matplotlib.ticker import FuncFormatter
 
 from labkit._internal.names import REGISTERS, Anomaly
-from labkit._internal.number_formatting import format_measurement
+from labkit._internal.number_formatting import format_number
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
     BLACK,
@@ -239,7 +239,7 @@ def _draw_stall_panel(ax: Axes, blocks: Sequence[ConsistencyBlock]) -> None:
                 ax.barh(lane + offset, width, 0.3, left=left, color=colour, linewidth=0)
                 if end - begin > 0:
                     middle = ((begin + end) / 2 - block.from_ns) / 1e9
-                    text = f"{format_measurement((end - begin) / 1e9)} s"
+                    text = f"{format_number((end - begin) / 1e9)} s"
                     ax.text(middle, lane + offset, text, ha="center", va="center", fontsize=scale_font())
                 resumed_ns = end
     ax.set_yticks(range(len(blocks)), [block.policy for block in blocks])

@@ -12,9 +12,7 @@ import pandas as pd
 from labkit._internal import names
 from labkit._internal.number_formatting import (
     UNKNOWN,
-    format_integer,
-    format_interval,
-    format_measurement,
+    format_count,
     format_number,
     format_percent,
     format_value_interval,
@@ -42,9 +40,9 @@ def tabulate_results(run: Run) -> pd.DataFrame:
 
     def format_policy(row: Any, rate_by_anomaly: dict[str, Any]) -> dict[str, str]:
         return {
-            "reads/s": format_measurement(row.reads_per_s),
-            "read p99, ms": format_measurement(row.read_p99_ms),
-            "commit p50, ms": format_measurement(row.commit_p50_ms),
+            "reads/s": format_number(row.reads_per_s),
+            "read p99, ms": format_number(row.read_p99_ms),
+            "commit p50, ms": format_number(row.commit_p50_ms),
             "reads on the primary": format_percent(row.on_primary),
             **{ANOMALY_LABELS[anomaly]: _format_verdict(rate_by_anomaly[anomaly]) for anomaly in ANOMALIES},
         }
@@ -85,8 +83,8 @@ def stale_reads_by_commit_level(run: Run) -> pd.DataFrame:
     """Tabulate, per synchronous_commit level, how soon the first read followed a write and how often it was stale."""
     rows = {
         (row.scenario, row.policy, row.level): {
-            "first reads": format_integer(row.reads),
-            "pause before them, ms": format_measurement(row.pause_ms),
+            "first reads": format_count(row.reads),
+            "pause before them, ms": format_number(row.pause_ms),
             "missed the write": _format_rate(row, row.missed, row.reads) if row.missed else NONE_LABEL,
         }
         for row in iter_rows(stale_first_read_rates(run))
@@ -103,11 +101,11 @@ def tabulate_staleness(run: Run) -> pd.DataFrame:
         (row.scenario, row.policy): {
             _LEVEL_COLUMN: levels[row.scenario, row.policy],
             "stale reads": format_percent(row.share) if row.share else NONE_LABEL,
-            "versions behind, median": format_integer(row.versions_p50),
-            "versions behind, p99": format_integer(row.versions_p99),
-            "ms behind, median": format_measurement(row.ms_p50),
-            "ms behind, p99": format_measurement(row.ms_p99),
-            "ms behind, longest": format_measurement(row.ms_worst),
+            "versions behind, median": format_count(row.versions_p50),
+            "versions behind, p99": format_count(row.versions_p99),
+            "ms behind, median": format_number(row.ms_p50),
+            "ms behind, p99": format_number(row.ms_p99),
+            "ms behind, longest": format_number(row.ms_worst),
         }
         for row in iter_rows(staleness_per_policy(run))
     }
@@ -213,7 +211,7 @@ def tabulate_longest_stalls(run: Run) -> pd.DataFrame:
     rows = {
         (scenario, policy): {
             "cause": str(group["cause"].iloc[0]),
-            "lasted, s": format_measurement(group["disturbed_s"].max()),
+            "lasted, s": format_number(group["disturbed_s"].max()),
             "no commit for, s": _format_longest_stall(group["commits_s"]),
             "no session read for, s": _format_longest_stall(group["reads_s"]),
         }
@@ -224,7 +222,7 @@ def tabulate_longest_stalls(run: Run) -> pd.DataFrame:
 
 
 def _format_longest_stall(stalls_s: pd.Series[float]) -> str:
-    return format_measurement(stalls_s.max()) if stalls_s.any() else NONE_LABEL
+    return format_number(stalls_s.max()) if stalls_s.any() else NONE_LABEL
 
 
 def tabulate_anomaly_examples(run: Run) -> pd.DataFrame:
@@ -313,8 +311,8 @@ def _format_rate(row: Any, occurrences: int, total: int) -> str:
 
 
 def _format_with_interval(row: Any, name: str) -> str:
-    limits = format_interval(getattr(row, f"{name}_low"), getattr(row, f"{name}_high"))
-    return format_measurement(getattr(row, name)) + (f" ({limits})" if limits != UNKNOWN else "")
+    limits = format_value_interval(getattr(row, f"{name}_low"), getattr(row, f"{name}_high"))
+    return format_number(getattr(row, name)) + (f" ({limits})" if limits != UNKNOWN else "")
 
 
 def _format_list(items: Any) -> str:

@@ -7,7 +7,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from labkit._internal.names import remove_condition_suffix
-from labkit._internal.number_formatting import format_measurement
+from labkit._internal.number_formatting import format_number
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
     BLACK,
@@ -72,8 +72,7 @@ def plot_cpu_against_disruption(run: Run, *, figsize: FigureSize = None) -> Figu
         ax.set_xlabel("CPU per request in normal operation, µs")
         ax.set_ylabel("seconds with failed or hanging\nreads, mean per kind, summed")
     sheet.alt = "CPU per request in normal operation, and seconds of disruption during failures: " + "; ".join(
-        f"{row.route} {format_measurement(row.cpu_us)} µs, {format_measurement(row.bad_s)} s"
-        for row in iter_rows(frame)
+        f"{row.route} {format_number(row.cpu_us)} µs, {format_number(row.bad_s)} s" for row in iter_rows(frame)
     )
     return sheet
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pandas as pd
 
-from labkit._internal.number_formatting import UNKNOWN, format_measurement, format_percent, format_quantity
+from labkit._internal.number_formatting import UNKNOWN, format_count, format_number, format_percent, format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -29,18 +29,18 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     baselines = {row.workload: row.requests_per_s for row in iter_rows(costs) if row.route == ROUND_ROBIN}
     rows = {
         (row.workload, row.route): {
-            "requests/s": format_measurement(row.requests_per_s),
+            "requests/s": format_number(row.requests_per_s),
             f"against {ROUND_ROBIN}": "" if row.route == ROUND_ROBIN else _format_change(run, row, baselines),
             "rounds": str(row.rounds),
-            "p50, ms": format_measurement(row.p50_ms),
-            "p99, ms": format_measurement(row.p99_ms),
-            "p99.9, ms": format_measurement(row.p999_ms),
-            "CPU of client, µs": format_measurement(row.client_us),
-            "of balancer": format_measurement(row.balancer_us) if row.balancer_us else "",
-            "of servers": format_measurement(row.servers_us),
+            "p50, ms": format_number(row.p50_ms),
+            "p99, ms": format_number(row.p99_ms),
+            "p99.9, ms": format_number(row.p999_ms),
+            "CPU of client, µs": format_number(row.client_us),
+            "of balancer": format_number(row.balancer_us) if row.balancer_us else "",
+            "of servers": format_number(row.servers_us),
             "by the last replica": format_percent(row.unfit),
-            "fairness": format_measurement(row.fairness),
-            "connections": format_measurement(row.held),
+            "fairness": format_number(row.fairness),
+            "connections": format_count(row.held),
         }
         for row in iter_rows(costs)
     }
@@ -54,8 +54,8 @@ def _format_change(run: Run, row: Any, baselines: dict[str, float]) -> str:
     """
     text = format_change_with_ci(row)
     if change := compare.compare_arm_pair(run, row.workload, row.route, ROUND_ROBIN).get("requests_per_s"):
-        compared = [format_measurement(change.baseline), format_measurement(change.other)]
-        if compared != [format_measurement(baselines[row.workload]), format_measurement(row.requests_per_s)]:
+        compared = [format_number(change.baseline), format_number(change.other)]
+        if compared != [format_number(baselines[row.workload]), format_number(row.requests_per_s)]:
             return f"{' → '.join(compared)}: {text}"
     return text
 
@@ -65,10 +65,10 @@ def tabulate_failure_trials(run: Run) -> pd.DataFrame:
     rows = {
         (format_failure_title(row.trouble), row.route): {
             "trials": f"{row.trials}",
-            "errors": format_measurement(row.errors),
-            "hanging requests": format_measurement(row.hanging),
-            "seconds with either": format_measurement(row.bad_s),
-            "longest, s": format_measurement(row.longest_s),
+            "errors": format_count(row.errors),
+            "hanging requests": format_count(row.hanging),
+            "seconds with either": format_number(row.bad_s),
+            "longest, s": format_number(row.longest_s),
             "at a wrong node": format_percent(row.misled),
             "even again after, s": _format_rebalance_time(row),
         }
@@ -82,7 +82,7 @@ def tabulate_failure_trials(run: Run) -> pd.DataFrame:
 def _format_rebalance_time(row: Any) -> str:
     if math.isinf(row.even_s):
         return f"not by the end ({row.never} of {format_quantity(row.watched, 'trial')})"
-    return format_measurement(row.even_s)
+    return format_number(row.even_s)
 
 
 def tabulate_recommended_routes(run: Run) -> pd.DataFrame:

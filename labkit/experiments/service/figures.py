@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from matplotlib.axes import Axes
 
-from labkit._internal.number_formatting import format_measurement, format_percent_one_decimal
+from labkit._internal.number_formatting import format_number, format_percent
 from labkit.analysis.formatting import wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
@@ -46,10 +46,7 @@ def plot_latency_breakdown(run: Run, *, figsize: FigureSize = None) -> FigureWit
     bars: list[Bar] = [
         (
             f"{workload}\n{wrap_arm_label(str(arm), 16)}",
-            {
-                request_breakdown.PART_LABELS[row.part]: (row.ms, format_percent_one_decimal(row.share, signed=False))
-                for row in iter_rows(parts)
-            },
+            {request_breakdown.PART_LABELS[row.part]: (row.ms, format_percent(row.share)) for row in iter_rows(parts)},
         )
         for (workload, arm), parts in rows.groupby(["workload", "arm"], sort=False)
     ]
@@ -65,7 +62,7 @@ def plot_cpu_per_request(run: Run, *, figsize: FigureSize = None) -> FigureWithA
     bars: list[Bar] = [
         (
             f"{workload}\n{'through the service' if through else 'direct'}",
-            {row.process: (row.us, format_measurement(row.us)) for row in iter_rows(parts)},
+            {row.process: (row.us, format_number(row.us)) for row in iter_rows(parts)},
         )
         for (workload, through), parts in rows.groupby(["workload", "through"], sort=False)
     ]

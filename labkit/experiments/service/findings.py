@@ -8,7 +8,7 @@ import pandas as pd
 
 from labkit._internal.full_text_frame import FullTextFrame
 from labkit._internal.names import multiprocess_arm_name
-from labkit._internal.number_formatting import format_measurement
+from labkit._internal.number_formatting import format_number
 from labkit.analysis import frames
 from labkit.analysis.formatting import arm_label, build_placeholder_table
 from labkit.analysis.frames import http_service, search_hit_ratio
@@ -41,8 +41,8 @@ def tabulate_results(run: Run) -> pd.DataFrame:
         change = compare.compare_arm_pair(run, workload, REPLICAS, PRIMARY).get("requests_per_s")
         if label == tables.FIGURES["requests_per_s"] and change and change.source == "separate turns":
             rows[workload, f"{label} in separate turns"] = {
-                arm_label(PRIMARY): format_measurement(change.baseline),
-                arm_label(REPLICAS): format_measurement(change.other),
+                arm_label(PRIMARY): format_number(change.baseline),
+                arm_label(REPLICAS): format_number(change.other),
             } | {column: cells.pop(column) for column in ("paired difference", "95 % interval")}
     return FullTextFrame(pd.DataFrame.from_dict(rows, orient="index").reindex(columns=table.columns).fillna(""))
 
@@ -65,11 +65,11 @@ def tabulate_multi_process_gain(run: Run) -> pd.DataFrame:
             cells = rows.setdefault(search_hit_ratio.workload_label(run, row.workload), {})
             if row.against == PRIMARY:
                 cells |= {
-                    "one process, requests/s": format_measurement(row.baseline),
-                    format_process_count(run): format_measurement(row.other),
+                    "one process, requests/s": format_number(row.baseline),
+                    format_process_count(run): format_number(row.other),
                 }
             else:
-                cells["with replicas"] = format_measurement(row.other)
+                cells["with replicas"] = format_number(row.other)
             cells[column] = format_change_with_ci(row)
     if not rows:
         return build_placeholder_table("several processes", "not tried")
@@ -90,13 +90,13 @@ def tabulate_littles_law_per_pool(run: Run) -> pd.DataFrame:
     if pool_stats.empty:
         return build_placeholder_table("pools", "the pools were not sampled")
     columns = {
-        "queries/s": pool_stats["queries_per_s"].map(format_measurement),
-        "ms a query": pool_stats["query_ms"].map(format_measurement),
-        "in use by the law": pool_stats["busy"].map(format_measurement),
-        "in use, seen": pool_stats["in_use"].map(format_measurement),
-        "open": pool_stats["size"].map(format_measurement),
-        "ms of waiting": pool_stats["acquire_ms"].map(format_measurement),
-        "waiting by the law": pool_stats["queued"].map(format_measurement),
-        "waiting, seen": pool_stats["waiting"].map(format_measurement),
+        "queries/s": pool_stats["queries_per_s"].map(format_number),
+        "ms a query": pool_stats["query_ms"].map(format_number),
+        "in use by the law": pool_stats["busy"].map(format_number),
+        "in use, seen": pool_stats["in_use"].map(format_number),
+        "open": pool_stats["size"].map(format_number),
+        "ms of waiting": pool_stats["acquire_ms"].map(format_number),
+        "waiting by the law": pool_stats["queued"].map(format_number),
+        "waiting, seen": pool_stats["waiting"].map(format_number),
     }
     return tables.by_arm(pool_stats, columns, "node")

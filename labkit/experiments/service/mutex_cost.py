@@ -15,11 +15,10 @@ from labkit._internal import names
 from labkit._internal.names import Policy
 from labkit._internal.number_formatting import (
     finite_or_none,
-    format_interval,
-    format_measurement,
     format_number,
     format_percent,
     format_quantity,
+    format_value_interval,
 )
 from labkit.analysis import frames
 from labkit.analysis.formatting import TextTable, build_placeholder_table
@@ -73,8 +72,8 @@ def tabulate_replica_selection_cost(run: Run) -> pd.DataFrame:
         median, low, high = map(float, intervals.median_with_interval(cost.pick_ns))
         by = "alone" if cost.threads == 1 else f"by {format_quantity(cost.threads, 'thread')} at once"
         cells = rows.setdefault(cost.policy, {})
-        cells[f"a pick {by}, ns"] = f"{format_measurement(median)} ({format_interval(low, high)})"
-        cells[f"needed, times a pick {by}"] = format_measurement(needed_ns / median)
+        cells[f"a pick {by}, ns"] = f"{format_number(median)} ({format_value_interval(low, high)})"
+        cells[f"needed, times a pick {by}"] = format_number(needed_ns / median)
     if not rows:
         return build_placeholder_table("timed picks", "none")
     if any(pair.arm in rows for pair in compare.comparisons(run)):

@@ -9,11 +9,12 @@ import pandas as pd
 
 from labkit._internal.names import pool_size_arm_name
 from labkit._internal.number_formatting import (
-    format_interval,
-    format_measurement,
+    format_count,
+    format_number,
     format_percent,
     format_quantity,
     format_relative_change,
+    format_value_interval,
 )
 from labkit.analysis.formatting import TextTable, build_placeholder_table
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, read_measured_blocks
@@ -162,15 +163,15 @@ def tabulate_pool_sizes(run: Run) -> pd.DataFrame:
     if stats.empty:
         return build_placeholder_table("pool sizes", "none")
     columns = {
-        "connections per node": stats["connections"].map(format_measurement),
+        "connections per node": stats["connections"].map(format_count),
         **tables.figures(stats, "requests_per_s"),
-        "95 % interval": [format_interval(row.low, row.high) for row in iter_rows(stats)],
+        "95 % interval": [format_value_interval(row.low, row.high) for row in iter_rows(stats)],
         **tables.figures(stats, "p50_ms", "p99_ms", "errors"),
     }
     if model is not None and model.fits_data:
         normal_rate = NORMAL_LOAD_SHARE * stats["requests_per_s"].max()
         columns["theory: requests/s"] = stats["connections"].map(
-            lambda size: format_measurement(model.predict_throughput(size))
+            lambda size: format_number(model.predict_throughput(size))
         )
         columns["theory: wait at half the load, ms"] = [
             _format_wait(model.predict_wait_ms(size, normal_rate)) for size in stats["connections"]
@@ -179,7 +180,7 @@ def tabulate_pool_sizes(run: Run) -> pd.DataFrame:
 
 
 def _format_wait(wait_ms: float) -> str:
-    return "grows" if np.isinf(wait_ms) else format_measurement(wait_ms)
+    return "grows" if np.isinf(wait_ms) else format_number(wait_ms)
 
 
 def tabulate_queueing_model_fit(run: Run) -> pd.DataFrame:
@@ -217,4 +218,4 @@ def _build_model_fit_table(fits: str, details: dict[str, str] | None = None) -> 
 
 def _format_estimate(pool: queueing.PoolModel, name: str) -> str:
     low, high = pool.intervals[name]
-    return f"{format_measurement(1e3 * getattr(pool, name))} ms ({format_interval(1e3 * low, 1e3 * high)})"
+    return f"{format_number(1e3 * getattr(pool, name))} ms ({format_value_interval(1e3 * low, 1e3 * high)})"

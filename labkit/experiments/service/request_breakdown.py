@@ -10,12 +10,9 @@ import pandas as pd
 from labkit._internal.names import service_bypass_arm_name
 from labkit._internal.number_formatting import (
     finite_or_none,
-    format_change_interval,
-    format_interval,
-    format_measurement,
     format_number,
     format_percent,
-    format_percent_one_decimal,
+    format_percent_interval,
     format_relative_change,
     format_value_interval,
 )
@@ -80,8 +77,8 @@ def tabulate_latency_breakdown(run: Run) -> pd.DataFrame:
     rows: dict[tuple[str, str], dict[str, str]] = {}
     for (workload, arm), parts in breakdown.groupby(["workload", "arm"], sort=False):
         cells = {PART_LABELS[row.part]: _format_share(row) for row in iter_rows(parts)}
-        cells |= {"together": format_percent_one_decimal(parts["added_up"].iloc[0], signed=False)}
-        cells |= {"mean latency, ms": format_measurement(parts["latency_ms"].iloc[0])}
+        cells |= {"together": format_percent(parts["added_up"].iloc[0])}
+        cells |= {"mean latency, ms": format_number(parts["latency_ms"].iloc[0])}
         for name, cell in cells.items():
             rows.setdefault((str(workload), name), {})[arm_label(str(arm))] = cell
     return pd.DataFrame.from_dict(rows, orient="index")
@@ -99,7 +96,7 @@ def format_change_with_ci(row: Any) -> str:
     change = format_relative_change(finite_or_none(row.relative))
     if np.isnan(row.relative_low):
         return change
-    return f"{change} ({format_change_interval(row.relative_low, row.relative_high)} %)"
+    return f"{change} ({format_percent_interval(row.relative_low, row.relative_high)})"
 
 
 def compute_cpu_breakdown(run: Run) -> pd.DataFrame:
@@ -127,8 +124,8 @@ def tabulate_cpu_per_request(run: Run) -> pd.DataFrame:
     rows: dict[tuple[str, str], dict[str, str]] = {}
     for row in iter_rows(compute_cpu_breakdown(run)):
         path = "through the service" if row.through else "direct"
-        limits = "" if np.isnan(row.low) else f" ({format_interval(row.low, row.high)})"
-        rows.setdefault((row.workload, path), {})[f"{row.process}, µs"] = f"{format_measurement(row.us)}{limits}"
+        limits = "" if np.isnan(row.low) else f" ({format_value_interval(row.low, row.high)})"
+        rows.setdefault((row.workload, path), {})[f"{row.process}, µs"] = f"{format_number(row.us)}{limits}"
     if not rows:
         return build_placeholder_table("CPU per request", "not known")
     if len(idle := http_service.cpu_per_request(run)["idle_service_cores"].dropna()):

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit._internal.number_formatting import MIB, UNKNOWN, format_measurement
+from labkit._internal.number_formatting import MIB, UNKNOWN, format_number
 from labkit._internal.percentiles import percentile, percentiles
 from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -122,13 +122,13 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     cost = {row.arm: row.p50_ms for row in iter_rows(tabulate_main_metrics(run))}
     rows = {
         (row.level, f"{row.node}{' (synchronous)' if row.synchronous else ''}"): {
-            "commit, p50 ms": format_measurement(cost[row.level]),
+            "commit, p50 ms": format_number(cost[row.level]),
             "own write found at once": _format_found_at_once(row),
-            "still missed after, p50 ms": format_measurement(row.p50_ms),
-            "p95 ms": format_measurement(row.p95_ms),
-            "p99 ms": format_measurement(row.p99_ms),
-            "max ms": format_measurement(row.max_ms),
-            "a read every, ms": format_measurement(row.resolution_ms),
+            "still missed after, p50 ms": format_number(row.p50_ms),
+            "p95 ms": format_number(row.p95_ms),
+            "p99 ms": format_number(row.p99_ms),
+            "max ms": format_number(row.max_ms),
+            "a read every, ms": format_number(row.resolution_ms),
         }
         for row in iter_rows(tabulate_differences(run))
     }
@@ -167,14 +167,14 @@ def tabulate_slot_wal_retention(run: Run) -> pd.DataFrame:
 
 
 def _format_mib(size_bytes: int | None) -> str:
-    return UNKNOWN if size_bytes is None else format_measurement(size_bytes / MIB)
+    return UNKNOWN if size_bytes is None else format_number(size_bytes / MIB)
 
 
 def read_lost_slot_outcome(run: Run) -> pd.DataFrame:
     """Return the error that the replica logged after it lost its slot, and how long rebuilding it took."""
     failure, rebuilt = read_required_events(run, SlotLost)[0], read_required_events(run, ReplicaRebuilt)[0]
     facts = {"node": failure.node, "its log": failure.line.strip(), "role meanwhile": failure.role}
-    return TextTable({"": facts | {"rebuilt in": f"{format_measurement(rebuilt.seconds)} s"}})
+    return TextTable({"": facts | {"rebuilt in": f"{format_number(rebuilt.seconds)} s"}})
 
 
 def tabulate_recovery_conflict(run: Run) -> pd.DataFrame:
@@ -182,7 +182,7 @@ def tabulate_recovery_conflict(run: Run) -> pd.DataFrame:
     cancelled = read_required_events(run, RecoveryConflict)[0]
     error = {name: getattr(cancelled, name) for name in ("node", "sqlstate", "message", "detail")}
     settings = {name: getattr(cancelled, name) for name in ("hot_standby_feedback", "max_standby_streaming_delay")}
-    return TextTable({"": error | {"after": f"{format_measurement(cancelled.after_s)} s"} | settings})
+    return TextTable({"": error | {"after": f"{format_number(cancelled.after_s)} s"} | settings})
 
 
 def _format_found_at_once(row: Any) -> str:

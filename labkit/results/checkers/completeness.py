@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from labkit._internal.number_formatting import format_measurement, format_quantity
+from labkit._internal.number_formatting import format_number, format_quantity
 from labkit.errors import RunUnreadable
 from labkit.results import layout
 from labkit.results.schema import Block, LoadBlock
@@ -65,7 +65,7 @@ def _is_finished(block: Block) -> bool:
 def _describe_interrupted_blocks(run: Run) -> list[str]:
     """Describe the blocks that were interrupted but still have results."""
     return [
-        f"a block of {block.comparison_group_key} was cut short after {format_measurement(block.measured_s)} s, "
+        f"a block of {block.comparison_group_key} was cut short after {format_number(block.measured_s)} s, "
         "and its figures cover that time"
         for block in run.blocks
         if isinstance(block, LoadBlock) and block.has_results and block.interrupted

@@ -13,10 +13,10 @@ from fixtures.synthetic_runs import ARMS, MakeRun, Recipe, as_if_asked, build, s
 from labkit import frames, plots
 from labkit._internal.number_formatting import (
     UNKNOWN,
-    format_measurement,
+    format_number,
     format_percent_interval,
-    format_percent_one_decimal,
     format_quantity,
+    format_relative_change,
 )
 from labkit.analysis import run_answers
 from labkit.analysis.report import sentences, tables
@@ -54,7 +54,7 @@ def test_table_summary_and_plot_show_the_same_difference(make_run: MakeRun) -> N
     run = make_run(**SHORT, rates={("get-user", "replicas-round-robin"): 900.0}, rounds=4)
     row = compare.arms(run, ["requests_per_s"]).iloc[0]
     shown, limits = (
-        format_percent_one_decimal(row["relative"]),
+        format_relative_change(row["relative"]),
         format_percent_interval(row["relative_low"], row["relative_high"]),
     )
     table = tables.headline(run).loc[("get-user", "requests/s")]
@@ -297,7 +297,7 @@ def test_key_metrics_table_shows_the_same_values_as_the_summary(name: str) -> No
     table = tables.headline(run)
     for row in run.answer.rows:
         cells = " ".join(table.loc[(row.label.partition(",")[0], row.measure)])
-        assert f"{format_measurement(row.before)} → {format_measurement(row.value)}" in cells
+        assert f"{format_number(row.before)} → {format_number(row.value)}" in cells
     assert "all requests" in table._repr_html_()
     assert all(cell in table._repr_html_() for cell in table.to_numpy().flat), "pandas cuts long cells"
     assert "→" not in tables.headline(run, compact=True).to_string()

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 
 from labkit._internal import number_formatting
-from labkit._internal.number_formatting import format_percent_one_decimal
 
 
 @pytest.mark.parametrize(
@@ -22,28 +22,22 @@ def test_count_accepts_an_explicit_plural_phrase() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "text"),
-    [
-        (6.5, "6.50"),
-        (65.04, "65.0"),
-        (1719.4, "1,719"),
-        (-0.25, "−0.250"),
-        (3.0, "3"),
-        (0.9994, "0.999"),
-        (0.9997, "1.00"),
-        (9.997, "10.0"),
-        (-99.97, "−100"),
-        (999.7, "1,000"),
-        (None, "–"),
-        (float("nan"), "–"),
-    ],
+    ("value", "text"), [(1.0, "1"), (1719.0, "1,719"), (6.5, "6.5"), (None, "–"), (float("nan"), "–")]
 )
-def test_number_is_formatted_to_three_significant_digits(value: float | None, text: str) -> None:
-    assert number_formatting.format_measurement(value) == text
+def test_count_keeps_all_its_digits(value: float | None, text: str) -> None:
+    assert number_formatting.format_count(value) == text
 
 
-@pytest.mark.parametrize(
-    ("share", "text"), [(0.63, "+63.0 %"), (1.5792, "+157.9 %"), (-0.0001, "+0.0 %"), (-0.066, "−6.6 %")]
-)
-def test_percentages_always_have_one_decimal(share: float, text: str) -> None:
-    assert format_percent_one_decimal(share) == text
+def test_numpy_integer_is_a_count() -> None:
+    assert number_formatting.format_number(np.int64(7448)) == "7,448"
+
+
+def test_unknown_changes_and_intervals_are_dashes() -> None:
+    nan = float("nan")
+    assert number_formatting.format_relative_change(nan) == "–"
+    assert number_formatting.format_percent_interval(nan, nan) == "–"
+    assert number_formatting.format_value_interval(nan, nan) == "–"
+
+
+def test_percent_interval_rounds_outwards() -> None:
+    assert number_formatting.format_percent_interval(-0.0511, 0.1001) == "−6 … +11 %"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from labkit._internal.number_formatting import format_measurement
+from labkit._internal.number_formatting import format_number
 from labkit._internal.remedies import Remedy
 from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
 from labkit.errors import BadInput, RunError
@@ -113,7 +113,7 @@ def build_number_check(template: str, measured: Callable[[Run], tuple[float, flo
     def grade_answer(run: Run, answer: Sequence[str]) -> list[CriterionResult]:
         number = parse_number(answer[0])
         low, high = measured(run)
-        claim = template.format(format_measurement(number))
+        claim = template.format(format_number(number, 6))
         return [CriterionResult(claim, low <= number <= high, hint, f"this run does not show that {claim}")]
 
     return grade_answer
@@ -150,7 +150,7 @@ def build_prediction_check(
         require_parameter_digest(run)
         low, high = measured(run)
         if high <= above:
-            raise build_missing_data_error(run, f"more than {format_measurement(above)} {unit}")
+            raise build_missing_data_error(run, f"more than {format_number(above)} {unit}")
         expected = float(run.parameters.get(parameter) or 0)
         predicted = CriterionResult(
             "a prediction was made before the run",
@@ -166,10 +166,10 @@ def build_prediction_check(
         return [
             predicted,
             CriterionResult(
-                f"{format_measurement(expected)} {unit} is near what was measured",
+                f"{format_number(expected, 6)} {unit} is near what was measured",
                 is_close,
                 direction_hint,
-                f"{format_measurement(expected)} {unit} is too far from what was measured",
+                f"{format_number(expected, 6)} {unit} is too far from what was measured",
             ),
         ]
 
