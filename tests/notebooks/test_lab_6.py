@@ -77,9 +77,8 @@ assert 4 * results["p50, ms"]["index", 1] < results["p50, ms"]["no index", 1] < 
     report = check_hand_in(tmp_path / "out.ipynb", 1)
     finding, _, evidence = split_report(report)
     answer = render_on_github(finding).strong.text
-    assert (
-        float(re.match(r"With 1 user, the index multiplied .* by ([\d,.]+), from", answer)[1].replace(",", "")) >= 1.5
-    )
+    ratio = re.fullmatch(r"With 1 user, the search served .*, a ratio of ([\d,.]+)\.", answer)[1]
+    assert float(ratio.replace(",", "")) >= 1.5
     assert re.search(r"Without the index, of the requests of 300 users, [^.]*timed out after 1 s", finding)
     assert not re.search(r"\. (no )?index, \d", finding)  # Each warning begins a sentence.
     assert not re.search("(?i)not valid|invalid", report)

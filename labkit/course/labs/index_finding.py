@@ -100,8 +100,8 @@ def _answer(pairs: Sequence[_Pair]) -> str:
         return "The loads give no ratio, because at each number of users, one of the two had too many failed requests."
     pair = pairs[-1]
     before, after = map(format_number, pair.read_figures("requests_per_s"))
-    change = f"{format_number(pair.ratio, 2)}, from {before} to {after} requests per second"
-    return f"With {_name_users(pair.users)}, the index multiplied the search's throughput by {change}."
+    figures = f"{before} requests per second without the index and {after} with it"
+    return f"With {_name_users(pair.users)}, the search served {figures}, a ratio of {format_number(pair.ratio, 2)}."
 
 
 def _describe_ratios(pairs: Sequence[_Pair]) -> str:
