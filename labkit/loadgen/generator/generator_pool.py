@@ -134,7 +134,7 @@ class GeneratorPool:
                     self._executor.submit(local_worker.wait_for_workers_and_get_pid) for _ in range(processes)
                 ]
             if wait:
-                self._wait_ready()
+                self.wait_ready()
         else:
             self.clock_offsets = measure_clock_offsets(self._executor, processes)
 
@@ -370,7 +370,7 @@ class GeneratorPool:
                 self._closing = True
                 if not all(future.done() for future in self._preloading):
                     with contextlib.suppress(BrokenExecutor):
-                        self._wait_ready()
+                        self.wait_ready()
                     self.kill()  # No load has run yet, and a large dataset would take minutes.
             self._executor.shutdown(wait=True, cancel_futures=True)
 
