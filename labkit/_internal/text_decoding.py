@@ -15,6 +15,7 @@ from labkit.errors import BadInput
 _ZIP_SIGNATURE = b"PK\x03\x04"
 # <?xml version="1.0" encoding="ISO-8859-2"?>
 _XML_ENCODING = re.compile(rb"""\s*<\?xml[^>]*encoding=["'](?!utf-?(?:8|16))([\w.-]+)""", re.IGNORECASE)
+_WORD = re.compile(rb"[@-\xff]{2,}")  # Größe. A lone symbol, such as €, is a letter in other encodings.
 _CHUNK_CHARS = 1 << 20
 _LEGACY_ENCODINGS = ("cp1250", "cp1251", "cp1252", "cp1253", "cp866", "koi8_r", "cp932", "cp949", "gb18030", "big5")
 """The candidates for a guess. A log has few words, and these often fit a rare encoding just as well."""
@@ -87,7 +88,9 @@ def _guess_encoding(lines: list[bytes]) -> str:
     """Guess the encoding from only the non-ASCII words, because a log's ASCII text would dominate the statistics."""
     import chardet  # This import is slow, and few files need it.
 
-    words = dict.fromkeys(word for line in lines for word in re.findall(rb"[@-\xff]+", line) if not word.isascii())
+    words = dict.fromkeys(word for line in lines for word in _WORD.findall(line) if not word.isascii())
+    if not words:
+        return "cp1252"
     sample = b" ".join(words) + b"\n"
     return chardet.detect(sample, include_encodings=_LEGACY_ENCODINGS, compat_names=False)["encoding"] or "cp1252"
 

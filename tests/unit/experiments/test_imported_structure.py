@@ -247,6 +247,7 @@ def test_k6_json_output_is_read_plain_or_compressed(compress):
         ("用户登录", "gb18030"),
         ("Главная страница", "cp866"),
         ("Größe", "cp1252"),
+        ("Checkout – €", "cp1252"),
         ("ログイン 検索", "cp932"),
     ],
 )
