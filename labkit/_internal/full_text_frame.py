@@ -10,29 +10,23 @@ from labkit._internal.error_text import escape_control_characters
 
 PLAN_COLUMN = "QUERY PLAN"
 _MESSAGE_COLUMN = "message"
-_IS_LOG_ATTR = "labkit_is_log"
 # pandas strips indentation and escapes newlines, so these Unicode noncharacters replace them while it renders.
 _INDENT, _NEWLINE = "\ufdd0", "\ufdd1"
 
 
 class FullTextFrame(pd.DataFrame):
-    """A DataFrame that shows its cells in full, with their indentation; pandas truncates text after 50 characters.
+    """A DataFrame that shows every row and cell in full, with indentation; pandas truncates after 50 characters."""
 
-    It shows every row too, unless it is a log: then pandas' option `display.max_rows` applies.
-    """
+    _shows_all_rows = True
 
     @property
     def _constructor(self) -> type[pd.DataFrame]:
         return type(self)
 
-    def _is_log(self) -> bool:
-        """Recognize a log by either of two marks: `merge` drops `attrs`, and a selection may drop the messages."""
-        return _IS_LOG_ATTR in self.attrs or _MESSAGE_COLUMN in list(self.columns)
-
     def _select_shown_rows(self) -> tuple[pd.DataFrame, int | None, str]:
         """Return the rows to render, the `max_rows` to render them with, and the size of a truncated frame."""
         limit = pd.get_option("display.max_rows")
-        if not self._is_log() or not limit or len(self) <= limit:
+        if self._shows_all_rows or not limit or len(self) <= limit:
             return pd.DataFrame(self), None, ""
         limit = min(limit, pd.get_option("display.min_rows") or limit)
         ends = pd.DataFrame(self).iloc[[*range(limit), *range(-limit, 0)]]
@@ -64,11 +58,10 @@ class FullTextFrame(pd.DataFrame):
         return f"{text}\n\n{size}" if size else text
 
 
-def build_log_frame(entries: pd.DataFrame) -> FullTextFrame:
-    """Return log entries as a FullTextFrame that shows only the first and last rows of a long log."""
-    frame = FullTextFrame(entries)
-    frame.attrs[_IS_LOG_ATTR] = True
-    return frame
+class LogFrame(FullTextFrame):
+    """Log entries, of which pandas' option `display.max_rows` limits the rows that are shown."""
+
+    _shows_all_rows = False
 
 
 def _mark_whitespace(value: object) -> object:

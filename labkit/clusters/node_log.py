@@ -81,7 +81,7 @@ def tabulate_log(node: NodeWithLog, pattern: str | re.Pattern[str] | None) -> pd
     """Return the frame of `Node.log`."""
     import pandas as pd  # imported late, because it is slow to load
 
-    from labkit._internal.full_text_frame import build_log_frame
+    from labkit._internal.full_text_frame import LogFrame
 
     try:
         regex = pattern if isinstance(pattern, re.Pattern) else re.compile("" if pattern is None else pattern, re.M)
@@ -100,7 +100,7 @@ def tabulate_log(node: NodeWithLog, pattern: str | re.Pattern[str] | None) -> pd
     messages = mask_node_secrets(node, [entry.message for entry in entries])
     rows = [(entry.parse_time(), node.name, entry.level, text) for entry, text in zip(entries, messages, strict=True)]
     frame = pd.DataFrame(rows, columns=["time", "node", "level", "message"])
-    return build_log_frame(frame.astype({"time": "datetime64[ms]", "node": str, "level": str, "message": str}))
+    return LogFrame(frame.astype({"time": "datetime64[ms]", "node": str, "level": str, "message": str}))
 
 
 def _read_lines(node: NodeWithLog) -> Iterator[str]:

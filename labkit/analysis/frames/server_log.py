@@ -6,7 +6,7 @@ import warnings
 
 import pandas as pd
 
-from labkit._internal.full_text_frame import build_log_frame
+from labkit._internal.full_text_frame import LogFrame
 from labkit.analysis.frames import run_time_axis
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.results import json_files, layout
@@ -25,4 +25,4 @@ def tabulate_server_log(run: Run) -> pd.DataFrame:
     entries = sorted((record for record in records if "t_ns" in record), key=lambda record: record["t_ns"])
     times = run_time_axis.locate_times(run, [entry["t_ns"] for entry in entries])
     texts = pd.DataFrame(entries, columns=["node", "level", "message"]).astype(str)
-    return build_log_frame(times[run_time_axis.list_time_columns(run)].join(texts))
+    return LogFrame(times[run_time_axis.list_time_columns(run)].join(texts))

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from psycopg.types.json import Jsonb
 
 import labkit
-from labkit._internal.full_text_frame import FullTextFrame, build_log_frame
+from labkit._internal.full_text_frame import FullTextFrame, LogFrame
 from labkit.clusters.bulk_insert import insert_frame
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, LabkitError
@@ -236,11 +236,19 @@ def test_other_query_results_stay_truncated(node):
 
 @pytest.mark.parametrize("columns", ["i::text AS message", "i, i, '0/1'::pg_lsn, ARRAY[i], nullif(i, 1)::text"])
 def test_long_log_shows_only_its_first_and_last_rows(node, columns):
-    frame = build_log_frame(node.sql(f"SELECT {columns} FROM generate_series(1, 1000) i"))[1:-1]
+    frame = LogFrame(node.sql(f"SELECT {columns} FROM generate_series(1, 1000) i"))[1:-1]
     for shown in (repr(frame), frame._repr_html_()):
         assert "997" in shown
         assert "998 rows" in shown
         assert "500" not in shown
+
+
+def test_frames_derived_from_a_long_log_show_only_their_first_and_last_rows():
+    log = LogFrame({"time": pd.date_range("2026-01-01", periods=1000, freq="s"), "node": "pg1", "message": "a"})
+    roles = pd.DataFrame({"node": ["pg1"], "role": ["primary"]})
+    counts = log.resample("1s", on="time")[["node"]].count()
+    for frame in (log[["time", "node"]].merge(roles), pd.concat([log[["node"]], roles]), counts):
+        assert len(repr(frame).splitlines()) < 20
 
 
 def test_long_table_of_results_shows_every_row():
