@@ -47,6 +47,7 @@ def clean_html(element: object) -> str:
     cleaned = nh3.clean(
         html,
         tags=_TAGS,
+        clean_content_tags={"script", "style", "title"},
         attributes={"*": _GLOBAL_ATTRIBUTES, "a": {"href"}, "img": {"src", "alt"}},
         attribute_filter=_drop_unsafe_link,
         url_schemes={"http", "https", "mailto", "data"},  # a pasted image is a data: URL

@@ -24,6 +24,7 @@ def test_unclosed_markup_lets_no_script_through_and_spares_the_next_cell(opening
     ("html", "cleaned"),
     [
         ("<script>a('<script>', '<b>')</script >b<STYLE media='a>b'>p{}</STYLE>", "b"),
+        ("<svg><title>a</title><text>b</text></svg>", "<svg><text>b</text></svg>"),
         ("<?xml version='1.0'?><!DOCTYPE html><!-- <b>a</b> -->b", "b"),
         ('<img src="javascript:a()" onerror="a()">', "<img>"),
         ('<a href="javascript&#58;a()">a</a><a href="data:text/html,a" target="b">b</a>', "<a>a</a><a>b</a>"),
