@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from labkit._internal import error_text, missing_packages, paths
+from labkit._internal import distribution, error_text, missing_packages, paths
 from labkit._internal.remedies import Remedy
 from labkit.errors import LabkitError
 
@@ -23,7 +23,8 @@ def format_missing_module(error: ModuleNotFoundError) -> str:
     """Format a failed import as one line that says how to get the module."""
     if missing_packages.is_caused_by_windows(error):
         return missing_packages.NEEDS_POSIX
-    return f"{error}; run `make install` in labkit's clone, or see {paths.docs_folder() / 'installing.md'}"
+    manual = paths.docs_folder() / "installing.md"
+    return f"{error}; install {distribution.FULL_NAME} with its dependencies (in a clone, `make install`). See {manual}"
 
 
 def format_remedies(remedies: Sequence[Remedy]) -> str:
