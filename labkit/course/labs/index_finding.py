@@ -108,7 +108,7 @@ def _describe_ratios(pairs: Sequence[_Pair]) -> str:
     if len(pairs) < 2:
         return ""
     ratios = join_with_and(f"{format_number(pair.ratio, 2)} with {_name_users(pair.users)}" for pair in pairs)
-    return f"The index multiplied the throughput by {ratios}."
+    return f"The ratio of the throughput with the index to that without was {ratios}."
 
 
 def _describe_latency(pair: _Pair) -> str:
