@@ -105,7 +105,7 @@ class Cluster:
         self.lost_commits: int | None = 0
         self.unreplicated_commits: int | None = 0
         for node in nodes:
-            if len(nodes) > len(node._cluster_nodes):  # A view from `without` shares its nodes with the full cluster.
+            if len(nodes) > len(node._cluster_nodes):  # A view from `_without` shares its nodes with the full cluster.
                 node._cluster_nodes = nodes
 
     @property

@@ -145,9 +145,9 @@ class Node:
     def _replication_address(self) -> tuple[str, int]:
         """The host and port that replicas, pg_basebackup and pg_rewind use to connect to this node.
 
-        This is normally `peer`. Before PostgreSQL 16, the host is the folder of the server's Unix socket instead, to
+        This is normally `_peer`. Before PostgreSQL 16, the host is the folder of the server's Unix socket instead, to
         protect the password. If the server dies, another user can listen on its TCP port, and an older libpq would send
-        that user the password. No other user can listen on the socket. If `peer` is a TCP relay, as under an HA
+        that user the password. No other user can listen on the socket. If `_peer` is a TCP relay, as under an HA
         manager, the relay is used in every version.
         """
         return self._socket.get(self._peer, self._peer)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 OperationListener = Callable[[OperationFields, int], None]
 """A callback that receives an operation, and when it took effect (monotonic)."""
 
-# Maps each listener to the `identity` of the servers that it watches, because every `labkit.up()` returns new Node
+# Maps each listener to the `_identity` of the servers that it watches, because every `labkit.up()` returns new Node
 # objects for the same servers.
 _listeners: dict[OperationListener, set[Hashable]] = {}
 _is_nested = ContextVar("is_nested", default=False)

@@ -61,9 +61,10 @@ class CompareFunction:
 
         assert labkit.compare(before, after).loc["p99_ms", "relative_high"].max() < 0.1
 
-    The result has one row per metric, workload and arm that baseline and candidate share. The index is the metric:
-    requests_per_s, p99_ms, rto_ms, lost and others. If baseline and candidate each have a single arm, as failover runs
-    do, the two arms are compared even if they differ. Otherwise a warning names the arms that a run lacks.
+    The result is a DataFrame with one row per metric, workload and arm that baseline and candidate share. The index is
+    the metric: requests_per_s, p99_ms, rto_ms, lost and others. If baseline and candidate each have a single arm, as
+    failover runs do, the two arms are compared even if they differ. Otherwise a warning names the arms that a run
+    lacks.
 
     Only runs with the same script text, users, rate and connections are repetitions. If the baseline or the candidate
     mixes values of one of these, as a concurrency sweep does, each value that both have gets its own row, given in the

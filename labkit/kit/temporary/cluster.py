@@ -49,7 +49,7 @@ class _SavedNodes:
 
 
 class TemporaryNode(Node):
-    """A node of a temporary cluster, made from `node`. Other nodes reach it through the TCP relay at `peer`."""
+    """A node of a temporary cluster, made from `node`. Other nodes reach it through the TCP relay at `_peer`."""
 
     def __init__(self, node: Node, peer: tuple[str, int]) -> None:
         super().__init__(
