@@ -1,6 +1,6 @@
 """Numbers as text: measured values, counts, sizes, changes and confidence intervals, for messages and reports.
 
-`format_change_interval` and `format_value_interval` round outwards, so that the text never overstates the precision.
+Confidence intervals are rounded outwards, so that the text never overstates the precision.
 """
 
 from __future__ import annotations
@@ -133,3 +133,13 @@ def format_value_interval(low: float, high: float) -> str:
     digits = 2 if high < 100 and high - low > high / 10 else 3
     upper = format_number(float(high), digits, math.ceil)
     return f"below {upper}" if 0 <= low < high / 100 else f"{format_number(float(low), digits, math.floor)} … {upper}"
+
+
+def format_ratio_interval(low: float, high: float) -> str:
+    """Format the confidence interval of a ratio, with enough decimals to show whether it includes 1: `1.05 … 1.36`."""
+    if not math.isfinite(low + high):
+        return UNKNOWN
+    decimals = 3 if min(abs(low - 1), abs(high - 1)) < 0.01 else 2
+    scale = 10**decimals
+    lower, upper = math.floor(round(low * scale, 6)) / scale, math.ceil(round(high * scale, 6)) / scale
+    return f"{lower:,.{decimals}f} … {upper:,.{decimals}f}"

@@ -281,8 +281,8 @@ def utilisation(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     parts = [name for name in _CPU_CONSUMERS if name in usage]
     servers = [name for name in usage.columns if name.endswith("_cores") and name not in _CPU_CONSUMERS]
     columns = {
-        **{f"{name.removesuffix('_cores')}, cores": usage[name].map(format_number) for name in servers},
-        **{f"{_CPU_CONSUMERS[name]}, cores": usage[name].map(format_number) for name in parts},
+        **{f"{name.removesuffix('_cores')}, cores": usage[name].round(2).map(format_number) for name in servers},
+        **{f"{_CPU_CONSUMERS[name]}, cores": usage[name].round(2).map(format_number) for name in parts},
         "connections in use": usage["pool_busy"].map(format_percent),
         "wait, share of latency": usage["wait_share"].map(format_percent),
     }

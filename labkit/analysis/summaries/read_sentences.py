@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from labkit._internal.number_formatting import format_percent, format_quantity, join_with_and
+from labkit._internal.number_formatting import format_number, format_quantity, join_with_and
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.frames.saturation_rules import OTHER_PROGRAMS, Saturation
@@ -31,7 +31,8 @@ def has_load_moved(before_percent: float, after_percent: float) -> bool:
 
 
 def format_cpu_span(before_percent: float, after_percent: float) -> str:
-    return f"from {format_percent(before_percent / 100)} to {format_percent(after_percent / 100)} of a core"
+    before, after = (round(percent, 0 if percent >= 1 else 1) for percent in (before_percent, after_percent))
+    return f"from {format_number(before)} % to {format_number(after)} % of a core"
 
 
 def describe_throughput(

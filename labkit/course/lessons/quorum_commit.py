@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from labkit._internal.number_formatting import format_duration, format_value_interval, join_with_and
+from labkit._internal.number_formatting import (
+    format_duration,
+    format_ratio_interval,
+    join_with_and,
+)
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.quorum_commit import findings
@@ -21,7 +25,7 @@ def _answer_sync_latency_ratio(run: Run) -> MeasuredAnswer:
         return MeasuredAnswer(
             None, f"Too little data: run three rounds of `{BASELINE_SETTING}` and a synchronous mode."
         )
-    interval = format_value_interval(step.low, step.high)
+    interval = format_ratio_interval(step.low, step.high)
     verdict = judge_change(step.ratio - 1, step.low - 1, step.high - 1)
     if verdict == "inconclusive":
         return MeasuredAnswer(None, f"The rounds vary too much: synchronous commits took {interval} times as long.")

@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import names
-from labkit._internal.number_formatting import format_number, format_value_interval
+from labkit._internal.number_formatting import format_number, format_ratio_interval
 from labkit.analysis import frames
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.measured_blocks import list_result_blocks
@@ -74,7 +74,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
             "nodes": str(row.nodes),
             "requests/s": format_number(row.requests_per_s),
             "× primary alone": format_number(row.ratio),
-            "95 % interval": format_value_interval(row.low, row.high),
+            "95 % interval": format_ratio_interval(row.low, row.high),
         }
         for row in iter_rows(compute_speedups(run))
     }

@@ -6,7 +6,12 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.names import APPEND_ROWS
-from labkit._internal.number_formatting import format_number, format_quantity, format_value_interval
+from labkit._internal.number_formatting import (
+    format_number,
+    format_quantity,
+    format_ratio_interval,
+    format_value_interval,
+)
 from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -109,7 +114,7 @@ def tabulate_latency_cost_per_level(run: Run) -> pd.DataFrame:
     rows = {
         (row.before, row.after): {
             "a commit takes, times": format_number(row.ratio),
-            "95 % interval": format_value_interval(row.low, row.high),
+            "95 % interval": format_ratio_interval(row.low, row.high),
             "slower": _describe_slowdown(row.ratio, row.low, row.high),
         }
         for row in iter_rows(latency_cost_per_level(run))

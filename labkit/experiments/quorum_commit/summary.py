@@ -13,6 +13,7 @@ from labkit._internal.number_formatting import (
     format_min_to_max,
     format_number,
     format_quantity,
+    format_ratio_interval,
     format_relative_change,
     format_two_significant_digits,
     format_value_interval,
@@ -140,7 +141,7 @@ def _build_costliest_level_follow_up(run: Run) -> FollowUp:
         text = (
             f"From {step.before} to {step.after} a commit takes "
             f"{format_number(step.ratio, 2)} times as long "
-            f"({format_value_interval(step.low, step.high)}). {len(costly)} "
+            f"({format_ratio_interval(step.low, step.high)}). {len(costly)} "
             f"of {format_quantity(len(steps), 'step')} show a cost."
         )
     elif all(np.isnan(step.low) for step in steps):

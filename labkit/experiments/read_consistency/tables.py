@@ -15,6 +15,7 @@ from labkit._internal.number_formatting import (
     format_count,
     format_number,
     format_percent,
+    format_ratio_interval,
     format_value_interval,
 )
 from labkit.analysis.formatting import TextTable, build_placeholder_table
@@ -311,7 +312,8 @@ def _format_rate(row: Any, occurrences: int, total: int) -> str:
 
 
 def _format_with_interval(row: Any, name: str) -> str:
-    limits = format_value_interval(getattr(row, f"{name}_low"), getattr(row, f"{name}_high"))
+    format_limits = format_ratio_interval if name == "ratio" else format_value_interval
+    limits = format_limits(getattr(row, f"{name}_low"), getattr(row, f"{name}_high"))
     return format_number(getattr(row, name)) + (f" ({limits})" if limits != UNKNOWN else "")
 
 

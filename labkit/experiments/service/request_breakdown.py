@@ -77,7 +77,7 @@ def tabulate_latency_breakdown(run: Run) -> pd.DataFrame:
     rows: dict[tuple[str, str], dict[str, str]] = {}
     for (workload, arm), parts in breakdown.groupby(["workload", "arm"], sort=False):
         cells = {PART_LABELS[row.part]: _format_share(row) for row in iter_rows(parts)}
-        cells |= {"together": format_percent(parts["added_up"].iloc[0])}
+        cells |= {"together": format_percent(round(parts["added_up"].iloc[0], 2))}
         cells |= {"mean latency, ms": format_number(parts["latency_ms"].iloc[0])}
         for name, cell in cells.items():
             rows.setdefault((str(workload), name), {})[arm_label(str(arm))] = cell

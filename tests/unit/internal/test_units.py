@@ -41,3 +41,11 @@ def test_unknown_changes_and_intervals_are_dashes() -> None:
 
 def test_percent_interval_rounds_outwards() -> None:
     assert number_formatting.format_percent_interval(-0.0511, 0.1001) == "−6 … +11 %"
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "text"),
+    [(1.054, 1.352, "1.05 … 1.36"), (0.6572, 0.9928, "0.657 … 0.993"), (float("nan"), float("nan"), "–")],
+)
+def test_ratio_interval_shows_whether_it_includes_one(low: float, high: float, text: str) -> None:
+    assert number_formatting.format_ratio_interval(low, high) == text

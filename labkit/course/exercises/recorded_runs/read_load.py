@@ -5,7 +5,7 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
-from labkit._internal.number_formatting import format_number, format_percent_interval, format_relative_change
+from labkit._internal.number_formatting import format_number
 from labkit.analysis import frames
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.statistics import compare
@@ -89,8 +89,13 @@ def _count_false_positives(run: Run) -> tuple[float, float]:
     return false_positives, false_positives
 
 
+def _format_change(share: float) -> str:
+    """Format a change with its sign, however small it is: students count the intervals whose ends have one sign."""
+    return f"{100 * share:+.1f} %".replace("-", "−")
+
+
 def _format_interval(low: float, high: float) -> str:
-    return "none" if pd.isna(low) else format_percent_interval(low, high)
+    return "none" if pd.isna(low) else f"{_format_change(low)} … {_format_change(high)}"
 
 
 def _build_throughput_change_worksheet(run: Run) -> RunResultsTable:
@@ -100,7 +105,7 @@ def _build_throughput_change_worksheet(run: Run) -> RunResultsTable:
             row.label,
             format_number(row.before),
             format_number(row.value),
-            "none" if row.change is None else format_relative_change(row.change),
+            "none" if row.change is None else _format_change(row.change),
             "none" if row.low is None or row.high is None else _format_interval(row.low, row.high),
         ]
         for row in build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[:1]
@@ -155,7 +160,7 @@ def _build_percentiles_worksheet(run: Run) -> RunResultsTable:
 
 def _build_self_comparisons_worksheet(run: Run) -> RunResultsTable:
     rows = [
-        [f"{number}", format_relative_change(row.relative), _format_interval(row.relative_low, row.relative_high)]
+        [f"{number}", _format_change(row.relative), _format_interval(row.relative_low, row.relative_high)]
         for number, row in enumerate(iter_rows(honesty.compare_server_with_itself(run)), 1)
     ]
     return RunResultsTable(
