@@ -33,7 +33,7 @@ from labkit.results.schema.answer import Answer, BetterDirection, Caveat, Follow
 from labkit.results.store import Run
 
 INCONCLUSIVE = "inconclusive"
-"""The short form of a conclusion if the confidence intervals are missing or cannot be trusted."""
+"""The short form of a conclusion if the confidence intervals are missing, wide or not to be trusted."""
 _MAX_LISTED = 3
 _LOAD_PARAMETERS = ("vus", "rate", "users", "connections", "workloads", "workload", "think_s", "hit_ratio", "replicas")
 """A comparison lists differences in these parameters first, because they affect the results the most."""
@@ -247,6 +247,8 @@ def _state_conclusion(
         reason = paired_changes.explain_no_interval(MIN_SAMPLES_FOR_INTERVAL, "run")
         return _Conclusion("Inconclusive.", reason, INCONCLUSIVE)
     says, adds, short = paired_changes.describe_small_change(rows, f" in {measure.noun}")
+    if not any(row.is_slight for row in rows) and not all(row.is_about_the_same for row in rows):
+        short = INCONCLUSIVE
     verdicts = {row.verdict for of_measure in by_measure.values() for row in of_measure}
     if len(by_measure) > 1 and len(verdicts) > 1:
         says = f"{capitalize_first(measure.noun)}: {says.lower()}"  # The verdict may not hold for the other measures.

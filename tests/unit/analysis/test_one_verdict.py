@@ -12,7 +12,7 @@ from labkit._internal.names import INLINE_SCRIPT_NAME
 from labkit.analysis.charts.change_chart import choose_row_colour
 from labkit.analysis.summaries import plain_text
 from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
-from labkit.analysis.summaries.run_comparison import summarize_comparison
+from labkit.analysis.summaries.run_comparison import apply_threshold_verdict, summarize_comparison
 from labkit.course.labs import index_finding, read_finding
 from labkit.course.labs.own_stack.read_comparison import ReadComparison, describe_quota_comparison
 from labkit.results.schema import InterleavedResult
@@ -126,6 +126,14 @@ def test_change_between_runs_has_one_verdict_everywhere(measure_pairs, case):
         for before, after in zip(*runs.values(), strict=True)
     ]
     assert find_verbs(ReadComparison(pairs).finding.answer) == [VERBS[verdict]]
+
+
+def test_threshold_that_held_replaces_an_inconclusive_headline(measure_pairs):
+    before, after = measure_pairs("wide interval that allows only a small gain").values()
+    summary = summarize_comparison(before, after, ["requests_per_s"])
+    decisions = labkit.expect(after, "requests_per_s > -80%", against=before)
+    assert summary.says == "Inconclusive."
+    assert "meets" in apply_threshold_verdict(summary, decisions, before, after).says
 
 
 def test_single_loads_get_their_figures_and_no_verdict(measure_pairs):
