@@ -14,6 +14,7 @@ MIB = 2**20
 GIB = 2**30
 UNKNOWN = "–"
 Rounding = Callable[[float], int]
+_MIN_NUMBER = 1e-6  # smaller numbers are printed as "0"
 _MIN_PERCENT = 0.001  # smaller percentages are printed as "below 0.001 %"
 
 
@@ -57,7 +58,7 @@ def format_number(value: float | None, digits: int = 3, rounding: Rounding = rou
         return f"{value:,}".replace("-", "−")
     if value is None or not math.isfinite(value):
         return UNKNOWN
-    if not value:
+    if abs(value) < _MIN_NUMBER:
         return "0"
     exponent = math.floor(math.log10(abs(value))) - (min(digits, 2) if abs(value) < 1 else digits) + 1
     rounded = Decimal(rounding(round(value / 10.0**exponent, 9))).scaleb(exponent).normalize()

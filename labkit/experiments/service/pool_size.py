@@ -180,7 +180,7 @@ def tabulate_pool_sizes(run: Run) -> pd.DataFrame:
 
 
 def _format_wait(wait_ms: float) -> str:
-    return "grows" if np.isinf(wait_ms) else format_number(wait_ms)
+    return "grows" if np.isinf(wait_ms) else format_number(round(wait_ms, 3))
 
 
 def tabulate_queueing_model_fit(run: Run) -> pd.DataFrame:

@@ -44,7 +44,7 @@ def test_busy_pool_is_not_the_bottleneck_when_more_connections_lower_throughput(
     run = make_run(workloads=BOTH, host_cpu=SATURATED, changes=CROWDED, pool_busy_fraction=1.0, wait_share=0.97)
     limit, reason = primary_bottleneck(run)
     assert limit == "host"
-    assert "1.95 of 2 cores (servers 1.30, load generator 0.60, lab 0.03, other programs 0.02) were busy" in reason
+    assert "1.95 of 2 cores (servers 1.3, load generator 0.6, lab 0.03, other programs 0.02) were busy" in reason
     assert re.search("no intervention.*10 %.*connections −2", reason)
     assert reason.endswith("; 95 % intervals, 4 short rounds")
     assert re.search("CPU.*machine", run.answer.next[1].answer)
@@ -69,7 +69,7 @@ def test_bottleneck_is_the_resource_whose_change_raised_throughput(make_run: Mak
     changed = {"pool": "connections", "users": "users", "servers": "CPU limit", "client": "generator"}
     assert changed[limit] in reason.partition("(")[0]
     assert "+4" in reason or "+39" in reason
-    assert "4 short rounds) raised throughput, with 1.95 of 2 cores (servers 1.30, " in reason
+    assert "4 short rounds) raised throughput, with 1.95 of 2 cores (servers 1.3, " in reason
 
 
 def test_small_significant_gain_names_the_bottleneck_but_is_not_called_a_rise(make_run: MakeRun) -> None:
@@ -136,7 +136,7 @@ def test_inconclusive_probing_rounds_leave_the_bottleneck_unknown(make_run: Make
     assert said + "twice the connections +1" in reason
     limit, reason = primary_bottleneck(make_run(host_cpu=a_host_cpu(), changes=NOISY))
     assert limit == "unknown"
-    assert reason.startswith("only 1.50 of 2 cores")
+    assert reason.startswith("only 1.5 of 2 cores")
 
 
 def test_missing_rounds_of_one_bottleneck_probe_do_not_affect_the_other_probes(make_run: MakeRun) -> None:

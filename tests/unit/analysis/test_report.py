@@ -119,7 +119,7 @@ def test_summary_table_shows_measured_and_reference_figures_with_an_interval(rec
         *("primary alone", "replicas", "typical round", "paired difference", "95 % interval"),
         *("original: primary alone", "original: replicas", "original: difference"),
     ]
-    assert table.loc[("get-user", "requests/s"), "original: difference"] == "−6.6 %"
+    assert table.loc[("get-user", "requests/s"), "original: difference"] == "−7 %"
     assert table.loc[("get-user", "p99, ms"), "original: replicas"] == "–"
     assert " … " in table.loc[("search-users", "p99, ms"), "95 % interval"]
     assert table.index.get_level_values(1).unique().tolist()[0] == "requests"

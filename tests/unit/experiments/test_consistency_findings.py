@@ -113,7 +113,7 @@ def test_read_staleness_is_pooled_over_rounds(consistency_run: MakeRun) -> None:
 
     blocks = [stale({1: 60}, {2.5: 60}, 2.4, 0), stale({1: 30, 4: 10}, {2.5: 30, 40.0: 10}, 33, 1)]
     clean, found = tables.tabulate_staleness(consistency_run([a_policy("primary-only"), *blocks])).to_dict("records")
-    assert list(found.values()) == ["on and off, mixed", "5 %", "1", "4", "2.50", "33", "33"]
+    assert list(found.values()) == ["on and off, mixed", "5 %", "1", "4", "2.5", "33", "33"]
     assert list(clean.values())[1:] == ["none", *["–"] * 5]
 
 
@@ -198,7 +198,7 @@ def test_commit_stall_is_reported_with_its_duration_and_policy(consistency_run: 
     run = consistency_run([a_policy(), applied])
     assert "Commits stopped for 3.8 s with remote-apply" in run.answer.next[-1].answer
     (row,) = tables.tabulate_longest_stalls(run).to_dict("records")
-    assert (row["no commit for, s"], row["no session read for, s"]) == ("3.80", "none")
+    assert (row["no commit for, s"], row["no session read for, s"]) == ("3.8", "none")
     assert "during a fault" in figures.plot_stalls(findings.list_completed_blocks(run)).alt
     assert "No fault was injected" in figures.plot_stalls([a_policy()]).alt
 
@@ -209,7 +209,7 @@ def test_read_gap_of_sessions_blocked_on_commit_is_reported(consistency_run: Mak
     facts = {"scenario": "replay-held", "disturbances": held(3, 7)}
     blocks = [a_policy("remote-apply", served=stood[1:], **facts), a_policy("token-any", found=few, **facts)]
     run = consistency_run([a_policy(), *blocks])
-    assert tables.tabulate_longest_stalls(run).loc[("replay-held", "remote-apply"), "no session read for, s"] == "3.80"
+    assert tables.tabulate_longest_stalls(run).loc[("replay-held", "remote-apply"), "no session read for, s"] == "3.8"
     assert re.search("too few.*token-any", run.answer.next[-1].answer)
 
 

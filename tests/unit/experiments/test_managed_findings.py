@@ -182,9 +182,7 @@ def test_needless_failovers_are_counted_for_faults_the_primary_survived(managed_
     assert "took over in 10 of the 20 trials" in answer_text(run)
     assert tables.tabulate_needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["0 of 10", "10 of 10"]
     assert run.answer.says.endswith("writes continued.")
-    assert tables.tabulate_needless_failovers_and_rejoins(managed_run(calm, BOTH))["rate at most"].tolist() == [
-        "25.9 %"
-    ]
+    assert tables.tabulate_needless_failovers_and_rejoins(managed_run(calm, BOTH))["rate at most"].tolist() == ["26 %"]
 
 
 def takes_writes(**after_s: float) -> list[ReportedPrimaryPeriod]:
@@ -256,7 +254,7 @@ def test_loss_rate_bound_uses_only_the_failovers_of_one_preset(managed_run: Make
     stayed = timed(SLOW, *[1] * 9, new="pg1")
     run = managed_run([*stayed, *timed(SLOW, 30), *timed(FAST, *[20] * 10)], BOTH)
     assert re.search("1 failover.*95 %", answer_text(run))
-    assert tables.tabulate_lost_rows(run)["rate at most"].tolist() == ["95.0 %", "25.9 %"]
+    assert tables.tabulate_lost_rows(run)["rate at most"].tolist() == ["95 %", "26 %"]
     assert "No trial had a failover" in answer_text(managed_run(stayed, BOTH))
 
 

@@ -77,7 +77,7 @@ def test_smallest_sufficient_pool_size_is_reported_and_matches_queueing_theory(s
     assert (fits, enough, busy[0]) == ("yes", "3", "5")
     table = pool_size.tabulate_pool_sizes(run)
     assert list(table.index) == [str(size) for size in SIZES]
-    assert list(table["theory: wait at half the load, ms"])[-1] == "0.000"
+    assert list(table["theory: wait at half the load, ms"])[-1] == "0"
     sheet = figure(run)
     FigureCanvasAgg(sheet).draw()
     assert sheet.axes[0].get_title().startswith("4 connections")

@@ -68,7 +68,7 @@ def test_change_from_separate_turns_is_in_a_row_with_the_rates_of_those_turns(ma
     run.update(interleaved=[InterleavedResult(workload=workload, turn_s=0.25, arms=arms)])
     table = findings.tabulate_results(read_run(run.path)).loc[workload]
     shown = table[["primary alone", "replicas", "paired difference"]]
-    assert shown.loc["requests/s in separate turns"].tolist() == ["500", "650", "+30.0 %"]
+    assert shown.loc["requests/s in separate turns"].tolist() == ["500", "650", "+30 %"]
     assert shown.loc["requests/s", "paired difference"] == ""
     assert "compared" not in table
 

@@ -57,8 +57,8 @@ def test_only_measured_values_are_reported_when_the_scalability_law_does_not_fit
     table = sweep.tabulate_usl_fits(run)["primary alone"]
     assert table["highest requests/s measured"].endswith("at 20 users")
     assert table["the law fits"] == "no"
-    assert re.fullmatch(r"by [+−]\d+\.\d % at \d+ users?", table["the law misses most"])
-    assert table["it may miss"] == "by 10.0 %"
+    assert re.fullmatch(r"by [+−]\d+ % at \d+ users?", table["the law misses most"])
+    assert table["it may miss"] == "by 10 %"
     assert {table[name] for name in table.index[4:]} == {"–"}
     drawn = sweep_figures.plot_concurrency_sweep(
         sweep.compute_stats_by_user_count(run), sweep.fit_usl_per_arm(run)

@@ -49,3 +49,7 @@ def test_percent_interval_rounds_outwards() -> None:
 )
 def test_ratio_interval_shows_whether_it_includes_one(low: float, high: float, text: str) -> None:
     assert number_formatting.format_ratio_interval(low, high) == text
+
+
+def test_vanishing_number_is_zero() -> None:
+    assert number_formatting.format_number(1.6e-37) == "0"

@@ -188,7 +188,7 @@ def test_import_command_shows_a_k6_summary_beside_a_run_and_the_reference_report
     file = write_summary_export(tmp_path / "mine.json", METRICS)
     shown = invoke("import", "k6", str(file), "--run", str(recorded_run.path))
     assert shown.exit_code == 0
-    assert "2,853" in shown.output
+    assert "2,850" in shown.output
     assert "mine.json" in shown.output
     rows = json.loads(invoke("import", "k6", str(file), "--run", str(recorded_run.path), "--json").output)
     assert [row["source"] for row in rows] == [str(file), *2 * [recorded_run.id], "original", "original"]

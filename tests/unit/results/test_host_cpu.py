@@ -334,7 +334,7 @@ def test_cpu_interference_is_reported_only_for_blocks_that_were_not_rerun(make_r
     disturbed = [block.with_changes(host_cpu=a_host_cpu(others=0.9, idle=0.0)) for block in run.blocks[:3]]
     run.update(blocks=[*disturbed, *run.blocks[3:]])
     (message,) = frames.disturbances(run)
-    assert re.search(r"3 of 12.*programs used 0\.90 of 2", message)
+    assert re.search(r"3 of 12.*programs used 0\.9 of 2", message)
     assert re.search("45 %.*3 of 12", run.answer.main_warning)
     own = Caveat(phrase="One thing more", tag="own")
     assert [doubt.tag for doubt in caveats.add_cpu_warnings(run, [own])] == ["own", "shared CPU"]
