@@ -242,6 +242,11 @@ def _state_conclusion(
         return _Conclusion(
             f"{candidate} has {first}.", f"{candidate} has {more[0]}." if more else "", f"{candidate}: {first}"
         )
+    return _state_small_change(by_measure)
+
+
+def _state_small_change(by_measure: dict[_MetricWording, list[KeyFigure]]) -> _Conclusion:
+    """Give the verdict on the first measure, for runs that differ substantially in none."""
     measure, rows = next(iter(by_measure.items()))
     if not rows or any(row.low is None or row.high is None for row in rows):
         reason = paired_changes.explain_no_interval(MIN_SAMPLES_FOR_INTERVAL, "run")
@@ -250,8 +255,8 @@ def _state_conclusion(
     if not any(row.is_slight for row in rows) and not all(row.is_about_the_same for row in rows):
         short = INCONCLUSIVE
     verdicts = {row.verdict for of_measure in by_measure.values() for row in of_measure}
-    if len(by_measure) > 1 and len(verdicts) > 1:
-        says = f"{capitalize_first(measure.noun)}: {says.lower()}"  # The verdict may not hold for the other measures.
+    if len(by_measure) > 1 and len(verdicts) > 1:  # The verdict may not hold for the other measures.
+        says = f"{capitalize_first(measure.noun)}: {says[0].lower()}{says[1:]}"
     return _Conclusion(says, adds, short)
 
 
