@@ -194,6 +194,8 @@ class ApiConnectionPool(NodeConnectionPool):
         self._starting_users = users.users if users and not users.think_s and not users.stages else 0
         # Without such users, one connection shows that the server can be reached.
         self._initial_connections = min(max(self._starting_users, 1), len(slots))
+        uses_tls = isinstance(spec.workload, ApiWorkload) and spec.workload.origin.url.startswith("https:")
+        self._keeps_new_connections = uses_tls and not spec.is_shard  # A shard cannot see the others' requests.
         self._opened_ns: dict[BaseHttpConnection, int] = {}  # the new connections that may still lack a request
         # A TLS handshake waits in the backlog as a request would, so it gets as much time.
         self.connect_timeout_ns = max(self.connect_timeout_ns, int(spec.timeout_s * 1e9))
@@ -252,9 +254,15 @@ class ApiConnectionPool(NodeConnectionPool):
         return super()._on_connect_failure(slot, problem, by_fd)
 
     def _close_surplus_connections(self, now: int, by_fd: dict[int, ConnectionSlot]) -> None:
-        """Close the new connections that have got no request, as when another connection became free first."""
+        """Close the new connections that have got no request, as when another connection became free first.
+
+        A TLS handshake can outlast a request, and then the pool would never grow. Such a connection therefore waits
+        longer for the next request, but only while none is in flight that could need the server's thread.
+        """
+        may_wait = self._keeps_new_connections and len(self.idle) == self.open_count
+        max_unused_ns = self._max_idle_ns if may_wait else _MAX_UNUSED_NS
         for slot, opened_ns in list(self._opened_ns.items()):
-            if now - opened_ns >= _MAX_UNUSED_NS:
+            if now - opened_ns >= max_unused_ns:
                 del self._opened_ns[slot]
                 if _is_unused(slot):
                     self.close_connection(slot, by_fd)

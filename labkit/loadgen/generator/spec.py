@@ -75,6 +75,7 @@ class LoadSpec:
             a response.
         first_client_id: the `:client_id` of a script's first connection. Each shard continues the previous one's.
         waits_folder: holds a file for each caller that waits for acknowledged writes, see `acknowledged_writes`.
+        is_shard: whether other processes send the rest of the load.
     """
 
     workload: Workload
@@ -100,6 +101,7 @@ class LoadSpec:
     max_warmup_s: float = 0.0
     first_client_id: int = 0
     waits_folder: Path | None = None
+    is_shard: bool = False
 
     @property
     def fails_fast_if_node_down(self) -> bool:
@@ -134,6 +136,7 @@ class LoadSpec:
                 targets=targets[i],
                 arrivals=arrivals,
                 seed=int(seeds[i]),
+                is_shard=True,
                 part=layout.shard_path(self.part, i),
                 live_file=self.live_file and layout.shard_path(self.live_file, i),
                 write_log=self.write_log and layout.shard_path(self.write_log, i),

@@ -2,10 +2,11 @@
 
 import contextlib
 import socket
+import time
 
 import psutil
 import pytest
-from fixtures.api_server import serve_api
+from fixtures.api_server import create_certificate, serve_api
 from fixtures.calibration import ServerModel, serve
 
 import labkit
@@ -16,6 +17,7 @@ from labkit.kit.measuring import interleaved_time_slices
 from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.client_pools import build_connection_pools
+from labkit.loadgen.generator.connections import BUSY
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.generator.transports import create_transport
 
@@ -97,6 +99,40 @@ def test_request_needs_no_backoff_once_a_restarted_server_has_accepted_a_connect
         connect(now_ns + 1)
         assert pool.open_count == 1
         pool.close_unused_connections(by_fd)
+
+
+@pytest.mark.parametrize(
+    ("uses_tls", "shards", "in_flight", "unused_s", "is_kept"),
+    [
+        pytest.param(True, 1, 0, 0.1, True, id="TLS"),
+        pytest.param(True, 1, 1, 0.1, False, id="a request may need its thread"),
+        pytest.param(True, 2, 0, 0.1, False, id="another shard may need its thread"),
+        pytest.param(True, 1, 0, 2, False, id="for too long"),
+        pytest.param(False, 1, 0, 0.1, False, id="no TLS"),
+    ],
+)
+def test_new_tls_connection_waits_for_the_next_request(tmp_path, uses_tls, shards, in_flight, unused_s, is_kept):
+    with serve_api(create_certificate(tmp_path) if uses_tls else None) as server:
+        workload = build_api_workload(labkit.http(server.url, verify=False).get("/"))
+        spec = LoadSpec(workload, (Target("api", "", 2),), OpenLoop(1), 1, 0, 1, 0, tmp_path / "ops" / "part")
+        transport, by_fd = create_transport(spec), {}
+        (pool,) = build_connection_pools(spec.split(shards)[0], transport, poller := transport.provide_poller())
+        pool.finish_opening(by_fd)
+        pool.waiting.extend([0] * (in_flight + 1))
+        pool.open_missing_connections(time.monotonic_ns(), by_fd)
+        deadline = time.monotonic() + 30
+        while pool.connecting_count and time.monotonic() < deadline:
+            for fd, _ in poller.wait(1):
+                pool.handle_event(by_fd[fd], by_fd)
+        assert pool.open_count == in_flight + 1
+        pool.waiting.clear()  # Another connection has become free first, and has taken the request.
+        if in_flight:
+            pool.idle.pop().state = BUSY
+        pool.open_due_connections(time.monotonic_ns() + int(unused_s * 1e9), by_fd)
+        assert len(pool.idle) == is_kept
+        for slot in pool.slots:
+            slot.disconnect()
+        poller.close()
 
 
 def test_load_with_pauses_fails_before_its_start_if_it_cannot_connect(cluster, monkeypatch):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gzip
 import json
 import socket
-import subprocess
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +13,7 @@ from typing import Any
 
 import pandas as pd
 import pytest
-from fixtures.api_server import PASSWORD, TOKEN, ApiServer, serve_api
+from fixtures.api_server import PASSWORD, TOKEN, ApiServer, create_certificate, serve_api
 from fixtures.figure_checks import check_request_plots_match_table
 
 import labkit
@@ -124,9 +123,7 @@ def test_every_user_has_a_request_in_flight(cluster: Cluster, server: ApiServer,
 
 
 def test_https_needs_a_trusted_certificate(cluster: Cluster, tmp_path: Path) -> None:
-    pem = tmp_path / "server.pem"
-    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=localhost"
-    subprocess.run([*command.split(), "-keyout", pem, "-out", pem], check=True, capture_output=True)
+    pem = create_certificate(tmp_path)
     with serve_api(pem) as server:
         with pytest.raises(BadInput, match="verify="):
             labkit.load_test(cluster, labkit.http(server.url).get("/"))
