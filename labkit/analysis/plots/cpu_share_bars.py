@@ -12,7 +12,14 @@ from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.plots.over_time import create_pyplot_figure
-from labkit.analysis.plots.style import FigureSize, choose_figure_size, scale_font, style_context, wrap_text
+from labkit.analysis.plots.style import (
+    FigureSize,
+    choose_figure_size,
+    keep_dollar_signs,
+    scale_font,
+    style_context,
+    wrap_text,
+)
 
 _BAR_HEIGHT, _LEGEND_COLUMNS, _LABEL_CHARS = 0.36, 4, 90
 
@@ -46,5 +53,6 @@ def cpu_shares(runs: RunsByTitle, *, figsize: FigureSize = None) -> Figure:
         ax.xaxis.set_major_locator(MaxNLocator(steps=[1, 2, 5, 10]))
         ax.spines["left"].set_visible(False)
         figure.legend(legend.values(), legend, loc="outside lower left", ncols=_LEGEND_COLUMNS)
+        keep_dollar_signs(figure)
     figure.alt = f"{chart.title}: {', '.join(f'{bar.label} {bar.text}' for bar in chart.bars)}"
     return figure

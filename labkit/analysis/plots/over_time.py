@@ -325,7 +325,7 @@ def _show_note(ax: Axes, metric: MetricDefinition, run: Run, line_chars: int) ->
     if note := "; ".join(filter(None, [solo_readings.describe_lines([run], metric), warning])):
         colour = theme.fault_colour if warning else theme.grey
         text = wrap_text(note, line_chars)
-        ax.text(0.02, 0.97, text, va="top", color=colour, size=scale_font(), transform=ax.transAxes)
+        ax.text(0.02, 0.97, text, va="top", color=colour, size=scale_font(), transform=ax.transAxes, parse_math=False)
     return bool(note)
 
 

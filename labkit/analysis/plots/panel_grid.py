@@ -112,7 +112,7 @@ def beside(
         for (group, panel), band in zip(rows, bands, strict=True):
             drawn = panel.select_rows(frame)
             title = " · ".join([*(arm_label(word) for word in group), panel.title]) if len(drawn) else panel.title
-            band.suptitle(title, x=0.01, ha="left", fontsize=scale_font(11), fontweight="bold", parse_math=False)
+            band.suptitle(title, x=0.01, ha="left", fontsize=scale_font(11), fontweight="bold")
             if not len(drawn):
                 draw_message(band.subplots(), panel.explain_no_data(missing))
                 continue
@@ -146,7 +146,7 @@ def _draw_row(band: Any, part: pd.DataFrame, panel: Panel, titles: Mapping[str, 
     for (name, title), ax in zip(titles.items(), axes, strict=False):
         selected = part[part[columns] == name]
         colour = arm_colour(name) if columns == "arm" else theme.black
-        ax.set_title(title, color=darken_for_text(colour), parse_math=False)
+        ax.set_title(title, color=darken_for_text(colour))
         if len(selected):
             panel.draw(selected, ax)
         else:

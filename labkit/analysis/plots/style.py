@@ -22,6 +22,7 @@ from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
 from matplotlib.lines import Line2D
 from matplotlib.rcsetup import cycler
+from matplotlib.text import Text
 from matplotlib.ticker import EngFormatter, Formatter, LogLocator, NullFormatter, StrMethodFormatter
 
 from labkit._internal import names, progress
@@ -290,9 +291,21 @@ class FigureWithAltText(Figure):
 
 @contextlib.contextmanager
 def new_figure(height_in: float, figsize: FigureSize = None, width_in: float = WIDTH_IN) -> Iterator[FigureWithAltText]:
-    """Yield an empty figure with labkit's matplotlib settings applied."""
+    """Yield an empty figure with labkit's matplotlib settings applied. Its texts will be drawn literally."""
     with style_context():
-        yield FigureWithAltText(figsize=choose_figure_size(figsize, width_in, height_in), layout="constrained")
+        figure = FigureWithAltText(figsize=choose_figure_size(figsize, width_in, height_in), layout="constrained")
+        yield figure
+        keep_dollar_signs(figure)
+
+
+def keep_dollar_signs(figure: Figure) -> None:
+    """Draw the figure's present texts literally: in a user's name for a query, `$1 AND $2` is no formula.
+
+    The setting `text.parse_math` would also affect the ticks of a log scale, and the labels that the user sets later.
+    """
+    for text in figure.findobj(Text):
+        if "$" in text.get_text():
+            text.set_parse_math(False)
 
 
 _TOOLTIP_PREFIX = "value: "
