@@ -34,7 +34,20 @@ class IncompleteCells:
 def find_incomplete_cells(cells: list[Any]) -> IncompleteCells:
     code = {number: cell for number, cell in enumerate(cells, 1) if cell.cell_type == "code"}
     failed = {number: error for number, cell in code.items() if (error := _name_unexpected_error(cell))}
-    return IncompleteCells(failed, [number for number, cell in code.items() if number not in failed and _is_due(cell)])
+    return IncompleteCells(failed, [number for number in _list_cells_not_run(code) if number not in failed])
+
+
+def _list_cells_not_run(code: dict[int, Any]) -> list[int]:
+    """Return the numbers of the cells that should have been run, and have not.
+
+    A tool such as nbstripout can remove the execution counts and keep the outputs. A cell that prints nothing then
+    looks as if it had not been run.
+    """
+    uncounted = {number: cell for number, cell in code.items() if cell.get("execution_count") is None}
+    last_stripped = max((number for number, cell in uncounted.items() if cell.outputs), default=0)
+    if last_stripped and len(uncounted) == len(code):
+        return []
+    return [number for number, cell in uncounted.items() if number > last_stripped and _is_required(cell)]
 
 
 def find_invalid_run_error(cells: list[Any]) -> str:
@@ -53,8 +66,7 @@ def _name_unexpected_error(cell: Any) -> str:
     return ""
 
 
-def _is_due(cell: Any) -> bool:
-    """Return whether a cell should have been run, and has not."""
+def _is_required(cell: Any) -> bool:
+    """Return whether a hand-in needs the cell to have been run."""
     is_optional = {*OMITTED_TAGS, "skip-execution"} & read_tags(cell)
-    has_run = cell.get("execution_count") is not None or HAND_IN_CALL.search(cell.source)
-    return bool(cell.source.strip()) and not has_run and not is_optional
+    return bool(cell.source.strip()) and not is_optional and not HAND_IN_CALL.search(cell.source)

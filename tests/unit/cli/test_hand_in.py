@@ -371,6 +371,16 @@ def test_allow_errors_names_failed_and_unrun_cells(export):
     ]
 
 
+@pytest.mark.parametrize(
+    ("first_count", "messages"), [(None, []), (1, ["cell 4: has not been run"])], ids=["all", "some"]
+)
+def test_cells_with_stripped_execution_counts_have_been_run(export, first_count, messages):
+    cells = [new_code_cell("a = 1", execution_count=first_count), new_code_cell("b = 2")]
+    cells += [new_code_cell("print(a)", outputs=[printed("Result.")]), new_code_cell("c = 3")]
+    assert "Result." in export(*cells, options=["--allow-errors"]).read_text()
+    assert export.stderr.splitlines() == messages
+
+
 def test_columns_of_quantities_are_right_aligned(export):
     frame = pd.DataFrame({"a": ["1,024", "3.5 ms"], "b": ["−2 % (−5 to +1)", ""], "c": ["2 replicas", "1"]})
     assert "| --: | --: | --- |\n" in export(code(shown(frame))).read_text()
