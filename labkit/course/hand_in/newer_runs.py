@@ -47,7 +47,8 @@ def describe_newer_runs(notebooks: Mapping[Path, Any]) -> dict[Path, str]:
                 newest_shown[lab, origin.cluster] = origin, folder, file
     warnings = {}
     for (lab, _), (origin, folder, file) in newest_shown.items():
-        if newer := _find_newer_run(lab, origin, folder, folders):
+        newer = _find_newer_run(lab, origin, folder, folders)
+        if newer and not _is_saved_in_folder(newer, file.parent):
             warnings[file] = f"lab {lab} has a newer run, {newer}, than the saved notebook shows. {SAVE_FIRST}"
     return warnings
 
@@ -70,6 +71,15 @@ def _find_newer_run(lab: int, shown: _RunOrigin, shown_folder: Path, folders: Ma
         if origin and is_of_lab and origin.epoch.utc > shown.epoch.utc:
             return run_id
     return ""
+
+
+def _is_saved_in_folder(run_id: str, folder: Path) -> bool:
+    """Return whether a notebook in the folder names the run, as a copy of the lab does after the student ran it."""
+    for file in folder.glob("*.ipynb"):
+        with contextlib.suppress(OSError):
+            if file.is_file() and run_id.encode() in file.read_bytes():
+                return True
+    return False
 
 
 def _read_origin(folder: Path) -> _RunOrigin | None:

@@ -68,6 +68,15 @@ def test_older_copy_beside_the_newest_run_gives_no_warning():
     assert [line.partition(":")[0] for line in export("new.ipynb", "old.ipynb").splitlines()] == ["new.ipynb"]
 
 
+def test_runs_of_a_copy_in_the_same_folder_give_no_warning():
+    save("lab.ipynb", record(measured_by_lab=2))
+    Path("folder.ipynb").mkdir()
+    for _ in range(2):
+        save("lab-Copy1.ipynb", record(measured_by_lab=2))
+        assert not export("lab.ipynb")
+    assert record(measured_by_lab=2).id in export("lab.ipynb")
+
+
 def test_notebook_of_another_data_folder_gives_no_warning():
     save("lab.ipynb", record(measured_by_lab=2))
     shutil.rmtree("data")
