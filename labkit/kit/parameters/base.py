@@ -241,6 +241,7 @@ class Parameters(BaseModel):
             unset = {name for name in cls.model_fields if values.get(name) is None}  # null in JSON or YAML: the default
             values = {name: value for name, value in values.items() if name not in unset | automatic}
         problems: list[str] = []
+        at_limits = None
         try:
             parameters = validate(values)
         except ValidationError as error:
@@ -249,13 +250,26 @@ class Parameters(BaseModel):
                 problems += _translate_validation_error(cls, detail, values)
             invalid = {detail["loc"][0] for detail in errors}
             # Replace invalid values by their defaults, so that the combinations can still be checked.
-            parameters = validate({name: value for name, value in values.items() if name not in invalid})
+            valid = {name: value for name, value in values.items() if name not in invalid}
+            parameters, at_limits = validate(valid), validate(valid | _get_upper_limits(cls, invalid))
         parameters._replace_auto(automatic)
+        conflicts = parameters.find_conflicts()
+        if conflicts and at_limits is not None:
+            # A conflict that changes with the replacement is about the default, which the user did not give.
+            at_limits._replace_auto(automatic)
+            conflicts_at_limits = at_limits.find_conflicts()
+            conflicts = [conflict for conflict in conflicts if conflict in conflicts_at_limits]
         explicit = parameters.model_fields_set | automatic if info.context is None else info.context
-        problems += parameters.find_conflicts() + _find_ignored_value_problems(parameters, explicit, automatic)
+        problems += conflicts + _find_ignored_value_problems(parameters, explicit, automatic)
         if problems:
             raise BadInput(problems)
         return parameters
+
+
+def _get_upper_limits(kind: type[Parameters], names: Set[object]) -> dict[str, float]:
+    """Return the highest valid value of each of the named parameters that has one."""
+    limits = {name: _get_field_bounds(field)[1] for name, field in kind.model_fields.items() if name in names}
+    return {name: limit for name, limit in limits.items() if limit is not None}
 
 
 def _find_ignored_value_problems(p: Parameters, names: Set[str], automatic: Set[str] = frozenset()) -> list[str]:

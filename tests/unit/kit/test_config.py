@@ -104,6 +104,20 @@ def test_all_invalid_parameter_combinations_are_reported(values: dict[str, objec
 
 
 @pytest.mark.parametrize(
+    ("values", "named"),
+    [
+        *(({"rate": rate, "vus": 0}, ["rate"]) for rate in (2_000_000, -1, "fast")),
+        ({"duration_s": -1, "rounds": 500}, ["duration_s"]),
+        ({"duration_s": -1, "rate": 9, "think_s": 1}, ["duration_s", "think_s"]),
+    ],
+)
+def test_invalid_value_causes_no_conflict_with_its_default(values: dict[str, object], named: list[str]) -> None:
+    with pytest.raises(BadInput) as caught:
+        ReadScaling.build(values)
+    assert [problem.partition(":")[0] for problem in caught.value.problems] == named
+
+
+@pytest.mark.parametrize(
     "values",
     [
         {"vus": 0, "rate": 500, "arrival": "constant", "processes": 4, "stages": "100:1,0:0,300:2", "rounds": 6},
