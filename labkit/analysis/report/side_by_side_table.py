@@ -42,6 +42,7 @@ _DEFINITIONS = {metric.wide: metric for metric in METRICS if metric.wide}
 _LOAD_NOTE = (
     "Load (node load) is a server's own load average: the mean number of its tasks running or waiting for a core."
 )
+_MEMORY_NOTE = "Memory is less than in `docker stats`, which also counts the active page cache and kernel memory."
 
 
 class _Note(NamedTuple):
@@ -77,6 +78,7 @@ def _build_table_metric(metric: MetricDefinition, row: TableRow) -> TableMetric:
 
 
 ERRORS = TableMetric("errors", "errors", near_zero=math.inf)  # A count grows with the length of the test.
+_PAGE_CACHE = TableMetric("cached_bytes", "page cache")
 _THROUGHPUT = TableMetric("requests_per_s", "per second")
 _REQUEST_METRICS = (
     _THROUGHPUT,
@@ -116,6 +118,11 @@ class _Row:
     def is_shared(self) -> bool:
         """Whether the arms had these memory or connections in common."""
         return any(load.is_shared_with_other_arms(self.node, self.metric.column) for load in self.loads)
+
+    @property
+    def has_own_page_cache(self) -> bool:
+        """Whether the node's page cache was measured apart from its memory, as in a container of Docker."""
+        return any(not math.isnan(_PAGE_CACHE.read_value(load, self.node)) for load in self.loads)
 
     def format_cell(self, load: ComparedLoad) -> str:
         """Format a load's figure. The first row marks an invalid load: other workloads may share its column."""
@@ -289,6 +296,8 @@ def _describe_method(row: _Row) -> Iterator[_Note]:
         return
     if column == "node_load":
         yield _Note(_LOAD_NOTE, "load")
+    if column == "memory_bytes" and row.has_own_page_cache:
+        yield _Note(_MEMORY_NOTE, "memory of containers")
     if row.is_shared:
         yield _Note(solo_readings.explain_shared_figures(runs[0]), "memory and connections")
     elif any(load.find_solo_reading(row.node, column) is not None for load in row.loads):

@@ -23,12 +23,12 @@ IN_TURNS = "c3a299"  # a sample without solo readings or node_load
 def record(tmp_path):
     """Return a function that stores a recording of a Compose project whose primary has a known, constant usage."""
 
-    def store(cores, tasks, memory_mib):
+    def store(cores, tasks, memory_mib, **samples):
         usage = {"db-2": (cores, tasks, memory_mib), "db-1": (1 - cores, 0, 50), "backend": (1, 1, 10)}
         rows = []
         for second in range(6):
             for node, (cpu, load, mib) in (usage | {"adminer": (0, 0, 1)}).items():
-                values = {"cpu_seconds_total": cpu * second, "load_seconds_total": load * second}
+                values = {"cpu_seconds_total": cpu * second, "load_seconds_total": load * second} | samples
                 rows += [(second * 10**9, node, *item) for item in (values | {"memory_bytes": mib * MIB}).items()]
         run = RunStore(tmp_path).create(RECORDING, {"sample_interval_s": 1.0, "log": ""})
         with run.open_table_writer("samples") as writer:
@@ -107,6 +107,15 @@ def test_table_charts_and_resources_show_solo_readings():
     assert {SOLO_NOTE, SHARED_NOTE} & set(table.attrs["notes"]) == {SOLO_NOTE}
     (memory,) = (view for view in build_overview_chart(run).views["get-user"].metrics if "Memory" in view.title)
     assert [plot.series[0].y[0] for plot in memory.rows["get-user"]] == [200, 100]
+
+
+def test_note_explains_why_docker_stats_shows_more_memory(record):
+    def count_notes(run):
+        return sum("docker stats" in note for note in labkit.tables.side_by_side(run, brief=True).attrs["notes"])
+
+    assert count_notes(record(0.5, 1, 140, cached_bytes=40 * MIB)) == 1
+    assert count_notes(record(0.5, 1, 140)) == 0  # On Podman, the memory includes the page cache.
+    assert count_notes(labkit.open_run(IN_TURNS)) == 0  # embedded servers
 
 
 def test_failover_has_all_request_figures():
