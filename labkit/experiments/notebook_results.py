@@ -14,6 +14,7 @@ from labkit._internal.names import LOAD_TEST
 from labkit._internal.notice_records import FIGURES_MIME, RUNS_MIME
 from labkit._internal.secret_masking.notebook_masker import NotebookSecrets, replace_secrets
 from labkit._internal.secret_masking.parameters import mask_parameter
+from labkit._internal.untrusted_json import NestedTooDeeply
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.notebook_figures import NUMBER_COLUMNS, STEP_COLUMN, TEXT_COLUMNS, join_names
 from labkit.analysis.report import notebook_json
@@ -145,6 +146,8 @@ def _read_notebook(path: Path) -> list[dict[str, Any]]:
         outputs, papermill = list(notebook_json.iter_cell_outputs(document)), document["metadata"].get("papermill", {})
         defaults = _read_parameter_cell(document)
         errors = _list_job_errors(document)
+    except NestedTooDeeply as error:
+        return [empty | {"problem": f"the notebook cannot be read: {error}"}]
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:  # e.g. the job was killed while saving
         why = "it is not JSON" if isinstance(error, json.JSONDecodeError) else f"{type(error).__name__}: {error}"
         return [empty | {"problem": f"the notebook cannot be read: {why}"}]

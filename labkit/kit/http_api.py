@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import json as json_module
 import math
 import numbers
 import os
@@ -21,6 +20,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.secret_masking import SECRET_KEY_FIELD, mask_known_secrets, mask_request_path
+from labkit._internal.untrusted_json import parse_json
 from labkit.errors import BadInput, LoadError
 from labkit.kit.localhost_routing import create_router
 from labkit.kit.parameters.notebook_parameters import describe_unknown_parameter
@@ -406,7 +406,7 @@ class ApiResponse:
 
     def json(self) -> Any:
         """Parse the body as JSON. Raises ValueError, and LoadError as `text` does."""
-        return json_module.loads(responses.decompress_body(self.body))
+        return parse_json(responses.decompress_body(self.body))
 
 
 class ApiRequest:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
-import json
 import re
 import shutil
 from pathlib import Path
 
 from labkit._internal import files, paths
+from labkit._internal.untrusted_json import parse_json
 from labkit.errors import RunUnreadable
 from labkit.results import layout, sanitize
 
@@ -39,7 +39,7 @@ def _read_experiment(run: Path) -> object:
     """Return the experiment named in run.json; None if the file cannot be read."""
     try:
         sanitize.check_directory_entry(run / layout.RECORD)
-        return json.loads((run / layout.RECORD).read_bytes())["experiment"]
+        return parse_json((run / layout.RECORD).read_bytes())["experiment"]
     except OSError, ValueError, KeyError, TypeError, RunUnreadable:
         return None
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from labkit._internal import files
+from labkit._internal.untrusted_json import parse_json
 from labkit.results.store import RUN_MIME, Run, read_run
 
 Document = Mapping[str, Any]
@@ -24,7 +25,7 @@ class ExecutedNotebook:
 
 
 def read_notebook(path: Path) -> dict[str, Any]:
-    document: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
+    document: dict[str, Any] = parse_json(path.read_text(encoding="utf-8"))
     return document
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import nbformat
 
+from labkit._internal.untrusted_json import NestedTooDeeply, parse_json
 from labkit.analysis.report import pdf
 from labkit.course.hand_in.execution import find_incomplete_cells
 from labkit.course.hand_in.newer_runs import SAVE_FIRST
@@ -66,12 +67,16 @@ def _find_output_problems(output: Path) -> Iterator[str]:
 
 def _read_executed_notebook(file: Path, allow_errors: bool) -> Any:
     try:
-        notebook = nbformat.reads(file.read_text(encoding="utf-8-sig"), as_version=4)  # type: ignore[no-untyped-call]
+        text = file.read_text(encoding="utf-8-sig")
+        parse_json(text)  # nbformat has no limit on the depth
+        notebook = nbformat.reads(text, as_version=4)  # type: ignore[no-untyped-call]
         incomplete = find_incomplete_cells(notebook.cells)
     except FileNotFoundError:
         raise BadInput(f"{file} does not exist") from None
     except OSError as error:
         raise BadInput(f"{file} cannot be read: {error.strerror}") from None
+    except NestedTooDeeply as error:
+        raise BadInput(f"{file} cannot be read: {error}") from None
     except ValueError, AttributeError, TypeError, nbformat.ValidationError:
         raise BadInput(f"{file} is not a Jupyter notebook") from None
     if allow_errors or not (problems := incomplete.describe_each()):

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 import time
 from email.message import Message
 from email.utils import mktime_tz, parsedate_tz
 
+from labkit._internal.untrusted_json import parse_json
 from labkit.results.key_log import WHOLE_BODY, find_field
 
 DEFAULT_TOKEN_FIELD = "token"
@@ -26,7 +26,7 @@ def find_token(body: str, field: str) -> str:
     """Return the token in a JSON field, or "". The default field also accepts a body that looks like a token."""
     document = None
     with contextlib.suppress(ValueError):
-        document = json.loads(body)
+        document = parse_json(body)
     if isinstance(document, dict | list):
         value = find_field(document, field)
         return value.strip() if isinstance(value, str) else ""
@@ -37,7 +37,7 @@ def find_token(body: str, field: str) -> str:
 def is_refusal(body: str) -> bool:
     """Return whether the body of a successful response says that the login has failed."""
     with contextlib.suppress(ValueError):
-        if isinstance(document := json.loads(body), dict):
+        if isinstance(document := parse_json(body), dict):
             has_failed = any(document.get(name) is False for name in ("success", "ok", "status"))
             message = f"{document.get('status')} {document.get('message')}"
             return bool(has_failed or document.get("error") or document.get("errors") or _REFUSAL.search(message))

@@ -19,6 +19,7 @@ from urllib.parse import quote, unquote_plus
 import numpy as np
 
 from labkit._internal.secret_masking import SECRET_HTTP_FIELD
+from labkit._internal.untrusted_json import MAX_DEPTH
 from labkit.errors import BadInput
 from labkit.loadgen.http_api.secrets import list_header_secrets
 
@@ -35,8 +36,13 @@ _URL_PUNCTUATION = "/?&=%:@!$'()*+,;[]"
 Encoder = Callable[[Any], str]
 
 
-def convert_to_json_value(value: Any) -> Any:
-    """Convert a value from a DataFrame to a JSON type. NaN becomes None, and a UUID or a date becomes a string."""
+def convert_to_json_value(value: Any, depth: int = 0) -> Any:
+    """Convert a value from a DataFrame to a JSON type. NaN becomes None, and a UUID or a date becomes a string.
+
+    Raises BadInput if the value is nested too deeply.
+    """
+    if depth > MAX_DEPTH:
+        raise BadInput(f"a value of the request is nested more than {MAX_DEPTH} levels deep, or contains itself")
     if isinstance(value, np.datetime64):
         value = value.astype("datetime64[us]")
     if isinstance(value, np.floating):
@@ -51,9 +57,9 @@ def convert_to_json_value(value: Any) -> Any:
         # pandas stores an integer column as floats if it has a NULL.
         return int(value) if value == int(value) else float(value)
     if isinstance(value, Mapping):
-        return {str(name): convert_to_json_value(item) for name, item in value.items()}
+        return {str(name): convert_to_json_value(item, depth + 1) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [convert_to_json_value(item) for item in value]
+        return [convert_to_json_value(item, depth + 1) for item in value]
     if isinstance(value, date | time):
         return value.isoformat()
     if isinstance(value, bytes | memoryview):

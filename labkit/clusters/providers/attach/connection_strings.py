@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import json
 import re
 import sys
 import urllib.request
@@ -19,6 +18,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.input_files import parse_yaml, read_text
 from labkit._internal.remedies import make_env_variable_remedy, make_text_remedy
+from labkit._internal.untrusted_json import parse_json
 from labkit.errors import BadInput
 
 ATTACH_VARIABLE = "LABKIT_ATTACH"
@@ -203,7 +203,7 @@ def _fetch_patroni_members(address: str) -> list[tuple[str, dict[str, str | int]
     url = f"{scheme}://{host_and_port}/cluster"  # omit the credentials, which an error message would reveal
     try:
         with urllib.request.urlopen(url, timeout=_PATRONI_TIMEOUT_S) as response:
-            members = json.load(response)["members"]
+            members = parse_json(response.read())["members"]
         running = [member for member in members if "host" in member and member.get("state") in _PATRONI_RUNNING_STATES]
         if not running:
             raise LookupError("no member is running")

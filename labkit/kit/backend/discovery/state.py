@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from collections.abc import Iterator
 from typing import Any
 
+from labkit._internal.untrusted_json import parse_json
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError, LabkitError
@@ -71,5 +71,5 @@ class Discovery:
 def list_body_fields(body: bytes) -> list[str]:
     """List the fields of a body, or none if it is not a JSON object."""
     with contextlib.suppress(ValueError):
-        return list_json_fields(json.loads(body))
+        return list_json_fields(parse_json(body))
     return []

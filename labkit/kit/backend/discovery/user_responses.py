@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from labkit._internal.untrusted_json import parse_json
 from labkit.kit.backend.discovery.openapi import FIRST_NAME, LAST_NAME, match_names
 from labkit.kit.backend.discovery.rejected_requests import send_checked
 from labkit.kit.http_api import ApiRequest, ApiResponse, Rejected
@@ -77,7 +77,7 @@ def _list_values(value: Any, field: str = "") -> Iterator[tuple[str, str]]:
     """Yield the field and the text of each scalar. Text that holds JSON is parsed, as some backends encode it twice."""
     if isinstance(value, str) and value.lstrip().startswith(("{", "[", '"')):
         with contextlib.suppress(ValueError):
-            value = json.loads(value)
+            value = parse_json(value)
             yield from _list_values(value, field)
             return
     if isinstance(value, dict):
