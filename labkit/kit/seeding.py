@@ -11,10 +11,9 @@ from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
 from labkit.loadgen import dataset
 from labkit.loadgen.dataset import DatasetSpec
+from labkit.loadgen.dataset.rows import MAX_PRECOMPUTED_USERS
 from labkit.loadgen.generator.generator_pool import start_spare_generators
 from labkit.results.schema import SeedingStats
-
-_MAX_PRECOMPUTED_USERS = 5_000_000
 
 
 def seed(
@@ -69,5 +68,5 @@ def precompute_user_keys(data: DatasetSpec, *columns: str) -> None:
     This process passes the cached keys to its load generators. Otherwise each generator would compute them before its
     first request, which takes a second for a million users.
     """
-    for column in columns if data.users <= _MAX_PRECOMPUTED_USERS else ():
+    for column in columns if data.users <= MAX_PRECOMPUTED_USERS else ():
         getattr(data, column)

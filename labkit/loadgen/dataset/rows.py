@@ -38,6 +38,7 @@ Locale = Literal["en_US", "ru_RU", "de_DE", "fr_FR", "es_ES", "pl_PL", "uk_UA", 
 LOCALES: tuple[Locale, ...] = get_args(Locale)
 
 BLOCK_ROWS = 4096  # Rows are generated in batches of this size (about 1 MB), each with its own random generator.
+MAX_PRECOMPUTED_USERS = 5_000_000  # Up to this size, ids and names are prepared before a load test.
 _FORMAT_VERSION = 1  # increment this whenever the same spec starts to generate different rows
 _POOL_SIZE = 3000
 _SENTENCE_WORDS = 8
@@ -137,7 +138,9 @@ class _WordPools:
 @functools.lru_cache(maxsize=1)
 def generate_ids(spec: DatasetSpec) -> bytes:
     """Return the ids of all users in order, 16 bytes each: uuids in PostgreSQL's binary format."""
-    return b"".join(_compute_ids(spec, block) for block in range(_count_blocks(spec)))
+    ids = b"".join(_compute_ids(spec, block) for block in range(_count_blocks(spec)))
+    _compute_ids.cache_clear()  # Do not keep the ids twice.
+    return ids
 
 
 @functools.lru_cache(maxsize=1)
@@ -198,7 +201,9 @@ def _join_rows(fields: Sequence[npt.ArrayLike], row_count: int) -> bytes:
     return rows.tobytes().translate(None, b"\0")
 
 
+@functools.lru_cache(maxsize=MAX_PRECOMPUTED_USERS // BLOCK_ROWS + 1)
 def _compute_ids(spec: DatasetSpec, block: int) -> bytes:
+    """Compute the ids of a block. The cache passes them from `generate_copy_text` to `generate_ids`."""
     numbers = range(block * BLOCK_ROWS, min((block + 1) * BLOCK_ROWS, spec.users))
     key_format = b"%d:%%d" % spec.seed
     return b"".join([md5(key_format % number, usedforsecurity=False).digest() for number in numbers])

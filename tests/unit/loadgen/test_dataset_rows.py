@@ -81,6 +81,13 @@ def test_generated_ids_and_names_match_the_rows():
     assert len(names.first) == len(names.second) == SPEC.users
 
 
+def test_ids_of_generated_rows_are_not_computed_again(monkeypatch):
+    spec = dataset.DatasetSpec(BLOCK_ROWS + 7, SPEC.locale, SPEC.seed)
+    expected = b"".join(uuid.UUID(row[0]).bytes for row in fields(spec))
+    monkeypatch.delattr(rows, "md5")
+    assert spec.ids == expected
+
+
 @pytest.mark.parametrize("locale", LOCALES)
 def test_nonmatching_search_prefixes_differ_from_real_ones_only_in_the_last_letter(locale):
     names = dataset.generate_names(dataset.DatasetSpec(10, locale))
