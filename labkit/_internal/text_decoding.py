@@ -98,14 +98,14 @@ def _guess_encoding(lines: list[bytes]) -> str:
 class TextFile(io.RawIOBase):
     """An open file, read as UTF-8 bytes, or as text from `stream`. It reads its source once, so that may be a pipe.
 
-    `guessed_encoding` is set as soon as a line is read that is not UTF-8. A byte that does not fit the guess either
-    appears in `stream` as an escape, such as `\\x81`.
+    Every line ends in `\\n`. `guessed_encoding` is set as soon as a line is read that is not UTF-8. A byte that does
+    not fit the guess either appears as an escape, such as `\\x81`.
     """
 
     def __init__(self, file: Path, binary: io.BufferedReader, encoding: str, errors: str) -> None:
         self._file, self._encoding, self._ready = file, encoding, io.BytesIO()
-        self._source = io.TextIOWrapper(binary, encoding or "utf-8", errors if encoding else "surrogateescape", "")
-        self.stream = io.TextIOWrapper(io.BufferedReader(self), "utf-8-sig", "backslashreplace")
+        self._source = io.TextIOWrapper(binary, encoding or "utf-8", errors if encoding else "surrogateescape")
+        self.stream = io.TextIOWrapper(io.BufferedReader(self), "utf-8-sig", newline="\n")
         self.guessed_encoding = ""
 
     def readable(self) -> bool:
@@ -116,13 +116,15 @@ class TextFile(io.RawIOBase):
             return size
         with _report_read_errors(self._file, self._encoding):
             text = self._source.read(_CHUNK_CHARS) + self._source.readline(_CHUNK_CHARS)
-        self._ready = io.BytesIO(self._convert_to_utf8(text))
+        try:
+            content = text.encode()
+        except UnicodeEncodeError:
+            content = self._convert_to_utf8(text).decode(errors="backslashreplace").encode()
+        self._ready = io.BytesIO(content)
         return self._ready.readinto(buffer)
 
     def _convert_to_utf8(self, text: str) -> bytes:
         """Encode text in which surrogates stand for invalid bytes. Read lines that have any in the guessed encoding."""
-        with contextlib.suppress(UnicodeEncodeError):
-            return text.encode()
         with _report_read_errors(self._file, self._encoding):
             content = text.encode(errors="surrogateescape")
         if self._encoding:

@@ -17,7 +17,7 @@ from xml.parsers import expat
 import numpy as np
 
 from labkit.errors import BadInput
-from labkit.experiments.imported import http_log_recordings, jmeter_duplicates, log_parsing
+from labkit.experiments.imported import csv_log, http_log_recordings, jmeter_duplicates, log_parsing, other_tools
 from labkit.experiments.imported.log_parsing import ArrowColumnBuilder, LogColumns
 from labkit.experiments.imported.parsed_log import ParsedLog
 
@@ -46,19 +46,15 @@ _COARSE_LATENCY_NS = 10_000_000
 
 def read_jtl_log(file: Path, text: TextIO, by: str = "", split: bool = True) -> ParsedLog:
     """Read a JTL file, with one request per sample. By default `timeStamp` is a sample's start. Raises BadInput."""
-    lines = log_parsing.read_lines(file, text)
-    first = next((line for line in lines if line.strip()), "")
-    if first.lstrip().startswith("<"):
+    if other_tools.peek_head(text).lstrip().startswith("<"):
         # An XML log may include whole HTTP responses. Read its long lines in pieces instead of rejecting them.
-        columns = _XmlJtlReader(file).read(
-            itertools.chain([first], iter(lambda: text.readline(log_parsing.MAX_LINE_LENGTH), ""))
-        )
+        lines = iter(lambda: text.readline(log_parsing.MAX_LINE_LENGTH), "")
+        columns = _XmlJtlReader(file).read(itertools.dropwhile(str.isspace, lines))
     else:
-        lines = itertools.chain([first], lines)
         required, optional = ["timestamp", "elapsed", "success"], [*_COLUMNS, *([by] if by else [])]
         detect_headerless = functools.partial(_infer_headerless_columns, file)
-        columns = log_parsing.read_csv_columns(
-            file, lines, required, optional, file_kind="a JTL of JMeter", detect_headerless=detect_headerless
+        columns = csv_log.read_csv_columns(
+            file, text, required, optional, file_kind="a JTL of JMeter", detect_headerless=detect_headerless
         )
     columns.check_not_empty("a sample")
     _reject_aggregated_samples(columns)
@@ -98,7 +94,7 @@ def _infer_headerless_columns(file: Path, line: str, separator: str) -> list[str
     """
     if not re.match(_ROW_WITHOUT_HEADER.replace("?,", "?" + re.escape(separator)), line):
         return None
-    cells = log_parsing.split_csv_line(line, separator)
+    cells = csv_log.split_csv_line(line, separator)
     if "".join(cells[7:8]).strip().lower() not in ("true", "false"):
         raise BadInput(
             f"{file} has no header, and its columns are not JMeter's default ones; add the header line, or record with "

@@ -5,19 +5,21 @@ https://grafana.com/docs/k6/latest/results-output/real-time/: "CSV", "JSON".
 
 from __future__ import annotations
 
-import itertools
 import json
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TextIO
 
 import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
-from labkit.experiments.imported import http_log_recordings, log_parsing
+from labkit.experiments.imported import csv_log, http_log_recordings, log_parsing, other_tools
 from labkit.experiments.imported.log_parsing import ArrowColumnBuilder, LogColumns
 from labkit.experiments.imported.parsed_log import ParsedLog, sanitize_name
 from labkit.results.k6_summary import describe_dropped_iterations
@@ -29,6 +31,7 @@ _JSON_LINE = re.compile(r'^\s*\{(?=.*"metric"\s*:\s*").*"type"\s*:\s*"(Metric|Po
 _WANTED_METRICS = re.compile(f"{_REQUEST}|{_DROPPED}|{_CHECKS}", re.IGNORECASE)
 _MAX_NAMED_CHECKS = 3
 _HEAD_LINES = 40  # On standard output, k6 prints its banner before the data.
+_HEAD_BYTES = 1 << 17
 
 
 def is_json_log(head: str) -> bool:
@@ -38,17 +41,15 @@ def is_json_log(head: str) -> bool:
 
 def read_k6_log(file: Path, text: TextIO, by: str = "", split: bool = True) -> ParsedLog:
     """Read a k6 log. Each `http_req_duration` point is one request, with its end time. Raises BadInput."""
-    lines = log_parsing.read_lines(file, text)
-    head = list(itertools.islice(lines, _HEAD_LINES))
-    lines = itertools.chain(head, lines)
+    head = other_tools.peek_head(text, _HEAD_BYTES).split("\n")[:_HEAD_LINES]
     tags = list(dict.fromkeys(["expected_response", "status", "error", "group", "check", *([by] if by else [])]))
-    if is_json_log("".join(line[:4096] for line in head)):
-        columns = _read_json_columns(file, lines, tags)
+    if is_json_log("\n".join(line[:4096] for line in head)):
+        columns = _read_json_columns(file, log_parsing.read_lines(file, text), tags)
     else:
         file_kind = "what `k6 run --out csv=FILE` or `--out json=FILE` writes"
-        row_filter = {_REQUEST, _DROPPED, _CHECKS}, _OTHER_METRICS
-        columns = log_parsing.read_csv_columns(
-            file, lines, _REQUIRED_COLUMNS, tags, file_kind=file_kind, row_filter=row_filter, skip_row=_is_passed_check
+        row_filter = _select_wanted_rows, _OTHER_METRICS
+        columns = csv_log.read_csv_columns(
+            file, text, _REQUIRED_COLUMNS, tags, file_kind=file_kind, row_filter=row_filter
         )
     is_dropped = columns.match_rows("metric_name", f"(?i){_DROPPED}")
     dropped = int(np.nansum(columns.parse_numbers("metric_value")[is_dropped]))
@@ -90,6 +91,14 @@ def read_k6_log(file: Path, text: TextIO, by: str = "", split: bool = True) -> P
         )
         log = log.with_warning(warning, unreliable_metrics=("errors",))
     return log
+
+
+def _select_wanted_rows(columns: Mapping[str, pa.Array]) -> npt.NDArray[np.bool_]:
+    """Return a mask of the CSV rows that are requests, dropped iterations or failed checks."""
+    metrics = pc.ascii_lower(pc.utf8_trim_whitespace(columns["metric_name"]))
+    is_zero = pc.starts_with(pc.utf8_ltrim_whitespace(columns["metric_value"]), "0")
+    is_failed_check = pc.and_(pc.equal(metrics, _CHECKS), is_zero)
+    return np.asarray(pc.or_(pc.is_in(metrics, pa.array([_REQUEST, _DROPPED])), is_failed_check))
 
 
 def _is_passed_check(row: Sequence[str]) -> bool:

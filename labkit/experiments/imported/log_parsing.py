@@ -1,14 +1,11 @@
-"""Parsing of log files into columns, including CSV saved by a spreadsheet, and detection of files that are not logs."""
+"""The columns that log files are parsed into, their conversion to numbers, and detection of files that are not logs."""
 
 from __future__ import annotations
 
-import csv
-import itertools
-import operator
 import re
 from array import array
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TextIO
@@ -26,11 +23,11 @@ from labkit.experiments.imported.parsed_log import SECOND_NS, check_request_limi
 
 MAX_LINE_LENGTH = 1 << 20
 TRUNCATED_ROW = "the file ends in the middle of its last row"
-_HEAD_LINES = 20
 _DAY_MS = 86_400_000
 _BATCH_ROWS = 50_000
 _MOSTLY_DISTINCT = ("timestamp", "metric_value")
 """Columns that are stored as Arrow strings, because their values rarely repeat. All others become categories."""
+_NUMBER = r"^[+-]?((\d+\.?\d*|\.\d+)(e[+-]?\d+)?|inf|infinity)$"  # 12, -.5, 1.8E+12
 _JMETER_ADVICE = "`jmeter -l FILE` writes the required per-request log"
 _KNOWN_NON_LOGS = {
     r"# ?Samples.*(Median|% Line)|aggregate_report_median": f"a JMeter Aggregate Report; {_JMETER_ADVICE}",
@@ -49,12 +46,6 @@ _KNOWN_NON_LOGS = {
     r"\A\d+ \d+ \d+ \d+ [1-3]\d{9} \d+": "a pgbench log; use `labkit import pgbench`",
 }
 """Files that users often import by mistake, as {regex that detects the file: what it is and what to do instead}."""
-
-HeaderlessColumnDetector = Callable[[str, str], list[str] | None]
-"""A function `detect(line, separator)` that infers the column names of a file without a header from one data row.
-
-It returns None if the line is not a data row.
-"""
 
 
 class NotARequestLog(BadInput):
@@ -75,10 +66,15 @@ def identify_non_log_file(file: Path, head: str) -> NotARequestLog | None:
 def read_lines(file: Path, text: TextIO) -> Iterator[str]:
     """Yield a file's lines. Raises BadInput if a line is too long, or NotARequestLog if that is the first line."""
     for number, line in enumerate(iter(lambda: text.readline(MAX_LINE_LENGTH), ""), 1):
-        if len(line) == MAX_LINE_LENGTH:
-            error = NotARequestLog if number == 1 else BadInput
-            raise error(f"{file}, line {number}: more than {MAX_LINE_LENGTH:,} characters, the limit for a line")
+        check_line_length(file, line, number)
         yield line
+
+
+def check_line_length(file: Path, line: str, number: int) -> None:
+    """Raise BadInput if a line is too long, or NotARequestLog if it is the first line."""
+    if len(line) >= MAX_LINE_LENGTH:
+        error = NotARequestLog if number == 1 else BadInput
+        raise error(f"{file}, line {number}: more than {MAX_LINE_LENGTH:,} characters, the limit for a line")
 
 
 @dataclass(frozen=True)
@@ -139,8 +135,10 @@ class LogColumns:
 
     def parse_numbers(self, column: str) -> npt.NDArray[np.float64]:
         """Return a column as numbers; NaN where a row has none."""
-        values = self._convert_column(column, lambda texts: pd.to_numeric(texts.str.replace(",", "."), errors="coerce"))
-        return np.asarray(values, np.float64)
+        texts = self.rows[column]
+        if isinstance(texts.dtype, pd.CategoricalDtype):
+            return _parse_numbers(texts.cat.categories)[texts.cat.codes]
+        return _parse_numbers(texts)
 
     def parse_latencies_ns(
         self, column: str, *, integers_only: bool = False, allow_negative: bool = False
@@ -184,6 +182,19 @@ class LogColumns:
         return pd.Categorical([strip_url_secrets(value, is_label=True) or "(none)" for value in values]).take(codes)
 
 
+def _parse_numbers(texts: pd.Series[str] | pd.Index[str]) -> npt.NDArray[np.float64]:
+    """Parse numbers with a decimal point or comma, with NaN for text that is not a number."""
+    column = pa.array(texts, pa.large_string())
+    try:
+        return np.asarray(column.cast(pa.float64()))
+    except (
+        pa.ArrowInvalid
+    ):  # A cast cannot skip invalid values, and the regular expression takes several times as long.
+        column = pc.replace_substring(column, ",", ".")
+        is_number = pc.match_substring_regex(column, _NUMBER, ignore_case=True)
+        return np.asarray(pc.if_else(is_number, column, "nan").cast(pa.float64()))
+
+
 def _parse_dates_to_ns(texts: pd.Series[str]) -> npt.NDArray[np.int64]:
     """Parse dates into Unix nanoseconds, with -1 for text that is not a date."""
     dates = pd.to_datetime(texts.str.replace("/", "-"), errors="coerce", utc=True, format="ISO8601")
@@ -215,6 +226,11 @@ class ArrowColumnBuilder:
         if len(self._batch) == _BATCH_ROWS:
             self._store_batch()
 
+    def add_columns(self, columns: Sequence[pa.Array], lines: npt.NDArray[np.int64]) -> None:
+        """Append many rows, given as a string array per column. Do not mix this with `add`. Raises BadInput."""
+        self._lines.frombytes(lines.tobytes())
+        self._store_columns(columns)
+
     def finish(self, present: Iterable[str], missing: Iterable[str] = ()) -> LogColumns:
         """Return the collected columns. `present` names all columns of the file; `missing` ones are added as empty."""
         self._store_batch()
@@ -227,111 +243,21 @@ class ArrowColumnBuilder:
         return LogColumns(self._file, rows, frozenset(filter(None, present)), +self.left_out, self.test_start_lines)
 
     def _store_batch(self) -> None:
-        check_request_limit(len(self._lines), self._file)
-        for position, (name, chunks) in enumerate(zip(self._names, self._chunks, strict=True)):
+        columns = []
+        for position, name in enumerate(self._names):
             try:
-                texts = pc.utf8_trim_whitespace(pa.array([row[position] for row in self._batch], pa.large_string()))
+                columns.append(pa.array([row[position] for row in self._batch], pa.large_string()))
             except UnicodeError as error:  # JSON can escape half of a surrogate pair, which is invalid in UTF-8.
                 raise BadInput(f"{self._file}: {name} contains a character that is not valid Unicode") from error
-            chunks.append(texts if name in _MOSTLY_DISTINCT else texts.dictionary_encode())
+        self._store_columns(columns)
         self._batch.clear()
 
-
-def split_csv_line(line: str, separator: str) -> list[str]:
-    try:
-        return next(csv.reader([line], delimiter=separator, skipinitialspace=True))
-    except csv.Error:
-        return line.split(separator)
-
-
-def read_csv_columns(
-    file: Path,
-    text: Iterator[str],
-    required: Sequence[str],
-    optional: Sequence[str],
-    *,
-    file_kind: str,
-    row_filter: tuple[Collection[str], str] | None = None,
-    detect_headerless: HeaderlessColumnDetector | None = None,
-    skip_row: Callable[[Sequence[str]], bool] | None = None,
-) -> LogColumns:
-    """Read the `required` and `optional` columns of a CSV file. Raises BadInput.
-
-    `file_kind` describes the expected file, for error messages. `row_filter` is a pair (values, reason): a row is kept
-    only if its first required column has one of these values, and other rows are counted as skipped for that reason.
-    So are the rows for which `skip_row` is true; it gets a row's values, beginning with the required columns.
-    """
-    head = list(itertools.islice(text, _HEAD_LINES))
-    skipped, separator, header = _find_header(file, head, required, file_kind, detect_headerless)
-    names = [name for name in dict.fromkeys([*required, *optional]) if name in header]
-    if duplicated := [name for name in names if header.count(name) > 1]:
-        raise BadInput(f"{file} has two columns called {duplicated[0]}")
-    positions = [header.index(name) for name in names]
-    pick, padding = operator.itemgetter(*positions), [""] * len(header)
-    # A row with fewer than `width` fields counts as truncated. A JMeter row needs only its required columns, because
-    # editors drop trailing empty fields. A k6 row needs its optional tag columns too. `row_filter` marks a k6 log,
-    # because only the k6 reader passes one.
-    width = max(positions if row_filter else positions[: len(required)]) + 1
-    last_line, fewest_fields = "", len(header)
-    lines = (last_line := text_line for text_line in itertools.chain(head[skipped:], text))
-    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True)
-    columns, short_line = ArrowColumnBuilder(file, names), 0
-    try:
-        for row in reader:
-            if not any(row) or (len(row) < width and not "".join(row).strip()):
-                continue
-            if short_line:
-                raise BadInput(f"{file}, line {short_line}: the row has fewer columns than the header")
-            if len(row) < width or (not last_line.endswith("\n") and _is_cut_short(row, header, fewest_fields)):
-                short_line = skipped + reader.line_num
-            elif (first := row[positions[0]].strip().lower().lstrip("\ufeff")) == required[0]:
-                if any(
-                    (row + padding)[position].strip().lower().lstrip("\ufeff") != header[position]
-                    for position in positions
-                ):
-                    line = skipped + reader.line_num
-                    raise BadInput(f"{file}, line {line}: a test with different columns begins; split the file there")
-                columns.test_start_lines.append(skipped + reader.line_num)
-            elif row_filter is None or (first in row_filter[0] and not (skip_row and skip_row(pick(row)))):
-                columns.add(pick(row + padding), skipped + reader.line_num)
-            else:
-                columns.left_out[row_filter[1]] += 1
-            fewest_fields = min(fewest_fields, len(row))
-    except csv.Error as error:
-        raise BadInput(f"{file}, line {skipped + reader.line_num}: {error}") from error
-    columns.left_out[TRUNCATED_ROW] += bool(short_line)
-    return columns.finish(header, missing=[name for name in optional if name not in names])
-
-
-def _is_cut_short(row: Sequence[str], header: Sequence[str], fewest_fields: int) -> bool:
-    """Return whether a last row without a line break is incomplete. An editor may have removed only the line break."""
-    if len(row) < fewest_fields:
-        return True
-    if len(row) > len(header):
-        return False
-    column, value = header[len(row) - 1], row[-1].strip().lower()
-    words = ("true", "false", column) if column in ("success", "expected_response") else ()
-    return any(word.startswith(value) and word != value for word in words)
-
-
-def _find_header(
-    file: Path,
-    head: Sequence[str],
-    required: Sequence[str],
-    file_kind: str,
-    detect_headerless: HeaderlessColumnDetector | None,
-) -> tuple[int, str, list[str]]:
-    """Find the CSV header in the lines `head`. Return (number of lines before the data, separator, column names)."""
-    best_match: list[str] = []
-    for (number, line), separator in itertools.product(enumerate(head), ",;\t|"):
-        names = [name.strip().strip("\"'").strip().lower() for name in line.split(separator)]
-        if set(required) <= set(names):
-            return number + 1, separator, names
-        if detect_headerless and (known := detect_headerless(line, separator)):
-            return number, separator, known
-        best_match = max(best_match, [name for name in required if name in names], key=len)
-    if best_match:
-        missing = ", ".join(name for name in required if name not in best_match)
-        wrong_file_error = identify_non_log_file(file, "".join(head)) if len(best_match) < 2 else None
-        raise wrong_file_error or BadInput(f"{file} lacks the column {missing}")
-    raise build_not_a_log_error(file, "".join(head), f"is not {file_kind}: it has no header with {', '.join(required)}")
+    def _store_columns(self, columns: Sequence[pa.Array]) -> None:
+        check_request_limit(len(self._lines), self._file)
+        for name, column, chunks in zip(self._names, columns, self._chunks, strict=True):
+            if name in _MOSTLY_DISTINCT:
+                chunks.append(pc.utf8_trim_whitespace(column).cast(pa.large_string()))
+            else:  # Trim each distinct value only once.
+                encoded = column.dictionary_encode()
+                categories = pc.utf8_trim_whitespace(encoded.dictionary).cast(pa.large_string()).dictionary_encode()
+                chunks.append(categories.take(encoded.indices))

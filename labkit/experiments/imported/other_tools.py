@@ -53,10 +53,10 @@ _REQUEST_LOGS = {
 """Output with individual requests, as {regex that detects it: (the tool, how to import the requests)}."""
 
 
-def peek_head(text: TextIO) -> str:
+def peek_head(text: TextIO, size: int = _HEAD_BYTES) -> str:
     """Return the beginning of a stream from `open_text` without consuming it, because a pipe can be read only once."""
     buffer: Any = text.buffer
-    return bytes(buffer.peek(_HEAD_BYTES)[:_HEAD_BYTES]).decode(text.encoding, "replace")
+    return bytes(buffer.peek(size)[:size]).decode(text.encoding, "replace")
 
 
 def identify_other_tool(file: Path, head: str) -> NotARequestLog | None:
