@@ -223,11 +223,12 @@ def _find_line_starts(file: Path, chunk: bytes, lines_before: int) -> Int64Array
 
 
 def _parse_chunk(file: Path, chunk: bytes, header: _Header) -> pa.RecordBatch:
-    """Parse all fields as strings. There are at least as many columns as the header has. Raises BadInput."""
-    widths = [len(header.names)]
+    """Parse all fields as strings. Start again with more columns if a row exceeds the header. Raises BadInput."""
+    width = len(header.names)
+    long_rows: list[Any] = []
 
     def record_long_row(row: Any) -> str:
-        widths.append(row.actual_columns)
+        long_rows.append(row)
         return "error"
 
     parse_options = pyarrow.csv.ParseOptions(
@@ -237,18 +238,24 @@ def _parse_chunk(file: Path, chunk: bytes, header: _Header) -> pa.RecordBatch:
         pad_short_rows=True,
         invalid_row_handler=record_long_row,
     )
-    while (width := widths[-1]) <= len(header.names) + _MAX_EXTRA_FIELDS:
+    while width <= len(header.names) + _MAX_EXTRA_FIELDS:
         names = [str(position) for position in range(width)]
         read_options = pyarrow.csv.ReadOptions(column_names=names, use_threads=False, block_size=len(chunk) + 1)
         types = pyarrow.csv.ConvertOptions(column_types=dict.fromkeys(names, pa.string()), check_utf8=False)
         try:
             table = pyarrow.csv.read_csv(pa.BufferReader(chunk), read_options, parse_options, types)
         except pa.ArrowInvalid as error:
-            if widths[-1] == width:
+            if not long_rows:
                 raise BadInput(f"{file} cannot be read as CSV: {error}") from error
+            long_row = long_rows.pop()
+            width = long_row.actual_columns
         else:
             return table.combine_chunks().to_batches()[0]
-    raise BadInput(f"{file}: a row has {width:,} columns, but the header has {len(header.names)}")
+    beginning = long_row.text.partition(header.separator)[0]
+    raise BadInput(
+        f"{file}: the row that begins with {beginning!r:.40} has {width:,} columns, "
+        f"but the header has {len(header.names)}"
+    )
 
 
 def _count_lines_cumulatively(fields: pa.RecordBatch) -> Int64Array:

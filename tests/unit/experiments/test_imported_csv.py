@@ -63,7 +63,7 @@ def test_quoted_last_row_that_is_cut_anywhere_is_not_refused(read):
         ("time,label,success\n1\n2,true\n", "line 22: a test with different columns"),
         ('1,true\n2,true,"' + ("x" * 50_000 + "\n") * 3, "line 23: .* closing quote"),
         ("1,true" + "," * 2**20 + "\n", "line 22: .* the limit for a line"),
-        ("1,true" + "," * 998 + "\n", "a row has 1,000 columns"),
+        ("1,true" + "," * 998 + "\n", "begins with '1' has 1,000 columns"),
     ],
     ids=["short row", "other header", "unclosed quote", "long line", "wide row"],
 )
