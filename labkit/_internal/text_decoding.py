@@ -22,12 +22,13 @@ _LEGACY_ENCODINGS = ("cp1250", "cp1251", "cp1252", "cp1253", "cp866", "koi8_r", 
 
 
 @contextlib.contextmanager
-def open_text(file: Path, encoding: str = "", errors: str = "strict") -> Iterator[TextFile]:
+def open_text(file: Path, encoding: str = "", *, verbatim: bool = False) -> Iterator[TextFile]:
     """Open a file or pipe, plain or compressed with gzip, bzip2, xz or zstd. Opening and reading both raise BadInput.
 
     The encoding comes from the first of these that is present: a byte order mark, the argument `encoding`, an XML
-    declaration. `errors` applies to that encoding. If there is none, lines that are not valid UTF-8 are read in a
-    legacy encoding, which is guessed once for the whole file.
+    declaration. If there is none, lines that are not valid UTF-8 are read in a legacy encoding, which is guessed once
+    for the whole file. A byte that does not fit the guess either appears as an escape, such as `\\x81`. Line breaks
+    become `\\n`. With `verbatim`, carriage returns are kept, and invalid bytes appear as surrogates in any encoding.
     """
     from xopen import xopen  # Most commands read no log.
 
@@ -41,7 +42,7 @@ def open_text(file: Path, encoding: str = "", errors: str = "strict") -> Iterato
             head = binary.peek(200)[:200]
         if head.startswith(_ZIP_SIGNATURE):
             raise BadInput(f"{file} is a zip archive or a workbook; pass a text file, plain or compressed with gzip")
-        yield TextFile(file, binary, _choose_encoding(head, encoding), errors)
+        yield TextFile(file, binary, _choose_encoding(head, encoding), verbatim)
 
 
 def check_encoding(encoding: str) -> None:
@@ -98,14 +99,15 @@ def _guess_encoding(lines: list[bytes]) -> str:
 class TextFile(io.RawIOBase):
     """An open file, read as UTF-8 bytes, or as text from `stream`. It reads its source once, so that may be a pipe.
 
-    Every line ends in `\\n`. `guessed_encoding` is set as soon as a line is read that is not UTF-8. A byte that does
-    not fit the guess either appears as an escape, such as `\\x81`.
+    `guessed_encoding` is set as soon as a line is read that is not UTF-8.
     """
 
-    def __init__(self, file: Path, binary: io.BufferedReader, encoding: str, errors: str) -> None:
+    def __init__(self, file: Path, binary: io.BufferedReader, encoding: str, verbatim: bool) -> None:
         self._file, self._encoding, self._ready = file, encoding, io.BytesIO()
-        self._source = io.TextIOWrapper(binary, encoding or "utf-8", errors if encoding else "surrogateescape")
-        self.stream = io.TextIOWrapper(io.BufferedReader(self), "utf-8-sig", newline="\n")
+        self._verbatim = verbatim
+        errors = "strict" if encoding and not verbatim else "surrogateescape"
+        self._source = io.TextIOWrapper(binary, encoding or "utf-8", errors, newline="" if verbatim else None)
+        self.stream = io.TextIOWrapper(io.BufferedReader(self), "utf-8-sig", "surrogateescape", newline="\n")
         self.guessed_encoding = ""
 
     def readable(self) -> bool:
@@ -119,7 +121,9 @@ class TextFile(io.RawIOBase):
         try:
             content = text.encode()
         except UnicodeEncodeError:
-            content = self._convert_to_utf8(text).decode(errors="backslashreplace").encode()
+            content = self._convert_to_utf8(text)
+            if not self._verbatim:
+                content = content.decode(errors="backslashreplace").encode()
         self._ready = io.BytesIO(content)
         return self._ready.readinto(buffer)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import io
 import itertools
 import math
 import re
@@ -12,7 +11,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, TextIO, cast
+from typing import Final, TextIO
 
 from labkit._internal import text_decoding
 from labkit._internal.number_formatting import format_quantity
@@ -70,7 +69,7 @@ class LogReader:
         """Add the statement calls in a log file to `statements`, and return their number. Raises BadInput."""
         before = self.entry_counts[STATEMENTS]
         try:
-            with text_decoding.open_text(file, "utf-8" if self.encoding else "", "surrogateescape") as text:
+            with text_decoding.open_text(file, "utf-8" if self.encoding else "", verbatim=True) as text:
                 entries = parse_entries(_read_lines(file, text.stream), self.entry_counts)
                 for call in assemble_logged_calls(entries, self.entry_counts):
                     self._count_call(call)
@@ -220,7 +219,6 @@ def summarize_entry_counts(tally: Mapping[str, int]) -> str:
 
 def _read_lines(file: Path, stream: TextIO) -> Iterator[str]:
     """Return the lines of a log. Bytes that are not UTF-8 and carriage returns within values are preserved."""
-    cast(io.TextIOWrapper, stream).reconfigure(errors="surrogateescape", newline="\n")
     first = stream.readline(MAX_LINE_CHARS)
     if re.search(r'(?:^|,)"?textPayload"?(?:,|\r?$)', first):
         raise BadInput(f"{file} is a CSV export of Cloud Logging; download the entries as JSON")
