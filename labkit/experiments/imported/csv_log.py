@@ -81,7 +81,7 @@ class _Rows:
         if not blank.size:
             return self
         kept = np.delete(np.arange(len(self.lines)), blank)
-        ends_in_kept_row = blank[-1] < len(self.lines) - 1
+        ends_in_kept_row = int(blank[-1]) < len(self.lines) - 1
         return _Rows(self.fields.take(kept), self.lines[kept], self.lacks_line_break and ends_in_kept_row)
 
 
@@ -293,9 +293,9 @@ def _drop_truncated_last_row(
             field_counts = rows.count_fields()
             is_short = field_counts < width
             if rows.lacks_line_break:
-                fewest_before = field_counts[:-1].min(initial=fewest_fields)
+                fewest_before = int(field_counts[:-1].min(initial=fewest_fields))
                 is_short[-1] |= _is_cut_short(rows.get_values(-1), header.names, fewest_before)
-            fewest_fields = field_counts.min(initial=fewest_fields)
+            fewest_fields = int(field_counts.min(initial=fewest_fields))
             if not is_short.any():
                 yield rows
                 continue
