@@ -17,6 +17,7 @@ from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_outp
 
 from labkit._internal.full_text_frame import FullTextFrame
 from labkit.course import outline
+from labkit.course.hand_in.execution import find_incomplete_cells
 
 
 def code(*outputs, source="x"):
@@ -372,13 +373,14 @@ def test_allow_errors_names_failed_and_unrun_cells(export):
 
 
 @pytest.mark.parametrize(
-    ("first_count", "messages"), [(None, []), (1, ["cell 4: has not been run"])], ids=["all", "some"]
+    ("first_count", "last_tags", "not_run"), [(None, [], []), (None, ["summary"], [4]), (1, [], [2, 3, 4])]
 )
-def test_cells_with_stripped_execution_counts_have_been_run(export, first_count, messages):
+def test_stripped_execution_counts_do_not_mean_that_cells_were_not_run(export, first_count, last_tags, not_run):
     cells = [new_code_cell("a = 1", execution_count=first_count), new_code_cell("b = 2")]
-    cells += [new_code_cell("print(a)", outputs=[printed("Result.")]), new_code_cell("c = 3")]
+    cells += [new_code_cell("print(a)", outputs=[printed("Result.")]), new_code_cell("c", metadata={"tags": last_tags})]
     assert "Result." in export(*cells, options=["--allow-errors"]).read_text()
-    assert export.stderr.splitlines() == messages
+    assert find_incomplete_cells(cells).not_run == not_run
+    assert ("not been run" in export.stderr) == bool(not_run)
 
 
 def test_columns_of_quantities_are_right_aligned(export):
