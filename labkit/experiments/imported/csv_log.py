@@ -5,6 +5,7 @@ pyarrow parses a chunk of lines at a time. It reports no line numbers, so they a
 
 from __future__ import annotations
 
+import codecs
 import csv
 import itertools
 import re
@@ -186,7 +187,7 @@ def _parse_rows(file: Path, text: TextIO, header: _Header, unparsed: bytes) -> I
     while True:
         more = text.buffer.read(_CHUNK_BYTES)
         chunk = b"".join([unparsed, more, text.buffer.readline(_MAX_CHARACTER_BYTES * MAX_LINE_LENGTH)])
-        if not chunk:
+        if not chunk.removeprefix(codecs.BOM_UTF8):  # An empty file of Windows may have been appended.
             return
         chunk = _remove_spaces_before_quotes(chunk, header.separator)
         line_starts = _find_line_starts(file, chunk, lines_before)

@@ -77,3 +77,7 @@ def test_log_beyond_the_limit_is_refused(read, monkeypatch):
     assert len(read(START).rows) == 20
     with pytest.raises(BadInput, match="more than 20 requests"):
         read(START + "1,true\n")
+
+
+def test_byte_order_mark_of_an_appended_empty_file_is_no_row(read):
+    assert len(read(START + "1,true,b,\n\ufeff").rows) == 21
