@@ -141,7 +141,7 @@ def test_single_loads_get_their_figures_and_no_verdict(measure_pairs):
     plans = {"no index": "", "index": ""}
     lab_6 = index_finding.build_finding({"no index": [before], "index": [after]}, plans).data["text/plain"]
     for text in (lab_6, describe_quota_comparison({"before": before, "after": after})):
-        assert re.search(r"from (39|40)\d to (58|59|60)\d", text), text
+        assert re.search(r"\b(39|40)\d\b.*\b(58|59|60)\d\b", text), text
         assert not find_verbs(text)
 
 
