@@ -63,14 +63,15 @@ def _list_shown_runs(notebook: Any, folders: Mapping[str, Path]) -> Iterable[tup
 def _find_newer_run(lab: int, shown: _RunOrigin, shown_folder: Path, folders: Mapping[str, Path]) -> str:
     """Return the id of the lab's newest run on the cluster of `shown`, if it started later; otherwise ""."""
     shown_second = shown_folder.name.partition("-")[0]
+    newest_id, newest = "", shown  # The names of the folders do not order the runs of one second.
     for run_id, folder in reversed([*folders.items()]):
         if folder.name < shown_second:
             break
         origin = _read_origin(folder)
         is_of_lab = origin and (origin.measured_by_lab, origin.cluster) == (lab, shown.cluster)
-        if origin and is_of_lab and origin.epoch.utc > shown.epoch.utc:
-            return run_id
-    return ""
+        if origin and is_of_lab and origin.epoch.utc > newest.epoch.utc:
+            newest_id, newest = run_id, origin
+    return newest_id
 
 
 def _is_saved_in_folder(run_id: str, folder: Path) -> bool:
