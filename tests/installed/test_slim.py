@@ -28,4 +28,4 @@ def test_up_without_the_extra_fails_with_a_one_line_install_hint() -> None:
     assert done.returncode == 2
     (line,) = done.stderr.splitlines()
     assert "No module named" in line
-    assert Path(line.rpartition(" or see ")[2]).is_file()
+    assert Path(line.rpartition(" See ")[2]).is_file()
