@@ -43,7 +43,6 @@ def test_options_in_a_list_of_parameters_reach_papermills_own_engine(tmp_path, v
     assert re.search(r"/papermill notebooks/labs/.* --execution-timeout 3", job)
 
 
-@pytest.mark.quick
 @shares_homework
 def test_document_begins_with_both_findings(homework):
     page = render_hand_in(homework / "homework.html")
@@ -54,7 +53,6 @@ def test_document_begins_with_both_findings(homework):
     assert "step 6" in page.p.text
 
 
-@pytest.mark.quick
 @shares_homework
 def test_output_ends_with_both_findings_and_the_path(homework):
     output = (homework / "output.txt").read_text()
@@ -127,7 +125,6 @@ def test_kernel_uses_tcp_if_unix_sockets_do_not_work(tmp_path, monkeypatch):
         assert settings == {}
 
 
-@pytest.mark.quick
 @shares_homework
 def test_document_describes_the_set_up_without_a_password(homework):
     text = render_hand_in(homework / "homework.html").section.text
@@ -154,7 +151,6 @@ def test_pdf_has_at_most_11_pages(request, tmp_path, executions):
     assert 2 <= len(re.findall(rb"/Type /Page\b", (tmp_path / "homework.pdf").read_bytes())) <= 11
 
 
-@pytest.mark.quick
 @shares_homework
 def test_printed_command_exports_the_students_copies(homework, tmp_path):
     populate_work_folder(tmp_path)

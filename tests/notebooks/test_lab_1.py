@@ -8,12 +8,21 @@ import sys
 import nbformat
 import pytest
 from fixtures.command_line import HANG_DEADLINE_S
-from fixtures.hand_ins import check_hand_in, run_hand_in, split_report
-from fixtures.homework import BIN, PROJECT, build_make_command, shares_homework, shares_variants, write_small_lab
+from fixtures.hand_ins import check_hand_in, render_hand_in, run_hand_in, split_report
+from fixtures.homework import (
+    BIN,
+    LAB_1_SIZES,
+    PROJECT,
+    build_make_command,
+    run_make,
+    shares_homework,
+    shares_variants,
+    write_small_lab,
+)
 from fixtures.html_exports import count_images, images_in_exports
 from fixtures.lab_sessions import open_lab
 from fixtures.optional_programs import needs
-from fixtures.papermill_jobs import read_checked_output, read_lab, run_checked_job
+from fixtures.papermill_jobs import read_checked_output, read_lab, remove_cluster, run_checked_job
 
 import labkit
 from labkit._internal.number_formatting import format_number, format_relative_change
@@ -25,7 +34,7 @@ TINY = {"users": 2000, "vus": 4, "connections": 4, "duration_s": 1}
 @pytest.mark.parametrize(
     ("execution", "provider"),
     [
-        pytest.param("homework_lab_1", "embedded", marks=[pytest.mark.quick, shares_homework]),
+        pytest.param("homework_lab_1", "embedded", marks=shares_homework),
         pytest.param("lab_1_in_docker", "docker", marks=[needs("docker"), shares_variants]),
     ],
     ids=["embedded", "docker"],
@@ -60,6 +69,25 @@ def test_lab_1_moves_the_load_to_the_replicas(request, execution, provider):
         assert re.search(rf"{workload}, primary only (over )?[\d.]+ % busy", evidence)  # the bars' alternative text
         assert values.loc[f"{workload}, one user", "p50, ms"] > 0
         assert f"| per second | {format_number(before)} | {format_number(after)} | {change}" in evidence
+
+
+@pytest.mark.quick
+@pytest.mark.usefixtures("lab_data")
+def test_make_writes_the_page_of_lab_1_with_every_metric(tmp_path):
+    (labs := tmp_path / "notebooks/labs").mkdir(parents=True)
+    write_small_lab(labs, 1, "", LAB_1_SIZES)
+    (lab,) = labs.iterdir()
+    lab.write_text(lab.read_text().replace(r"\"search-users\": \"search-users\",", ""))  # one query suffices
+    try:
+        output = run_make(tmp_path, "notebook-report", f"BIN={BIN}", "USERS=5000", "VUS=20", "DURATION=3")
+    finally:
+        remove_cluster(1, "embedded")
+    page = render_hand_in(tmp_path / "build/lab1.html")
+    assert "reads moved" in page.text
+    assert " ".join(page.strong.text.split()) in " ".join(output.split())
+    (charts,) = (image["alt"] for image in page("img") if "over time" in image["alt"])
+    metrics = ["throughput", "latency", "cpu", "memory", *(["disk", "node_load"] if sys.platform == "linux" else [])]
+    assert all(metric in charts for metric in metrics), charts
 
 
 @pytest.mark.usefixtures("attached")

@@ -18,8 +18,8 @@ pytestmark = pytest.mark.timeout(HANG_DEADLINE_S + 300)
 @pytest.mark.parametrize(
     ("execution", "mode", "loses"),
     [
-        pytest.param("homework_lab_2", "ANY 1", False, marks=[pytest.mark.quick, shares_homework]),
-        pytest.param("asynchronous_lab_2", "async", True, marks=shares_variants),
+        pytest.param("homework_lab_2", "ANY 1", False, marks=shares_homework),
+        pytest.param("asynchronous_lab_2", "async", True, marks=[pytest.mark.quick, shares_variants]),
         pytest.param("lab_2_in_docker", "ANY 1", False, marks=[needs("docker"), pytest.mark.before_release]),
     ],
     ids=["quorum", "async", "docker"],

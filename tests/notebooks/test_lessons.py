@@ -59,9 +59,8 @@ def person(jupyter: Jupyter, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return shown
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
-@pytest.mark.parametrize("cell", [cell, cell_with_every_parameter])
+@pytest.mark.parametrize("cell", [pytest.param(cell, marks=pytest.mark.quick), cell_with_every_parameter])
 def test_batch_run_of_a_lesson_uses_full_size_parameters_unless_quick_is_set(
     jupyter: Jupyter, notebook: str, cell
 ) -> None:
@@ -75,9 +74,8 @@ def test_batch_run_of_a_lesson_uses_full_size_parameters_unless_quick_is_set(
     )
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
-@pytest.mark.parametrize("who", ["person", "batch", "quick batch"])
+@pytest.mark.parametrize("who", [pytest.param("person", marks=pytest.mark.quick), "batch", "quick batch"])
 def test_displayed_parameter_values_match_those_that_run(jupyter, request, notebook, who):
     if who == "person":
         request.getfixturevalue("person")

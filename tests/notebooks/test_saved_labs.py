@@ -130,7 +130,6 @@ def test_saved_lab_2_runs_through_to_its_hand_in(tmp_path):
     assert "acknowledged" in report
 
 
-@pytest.mark.quick
 @pytest.mark.usefixtures("lab_data")
 def test_saved_lab_4_is_refused_with_the_upgrade_step_before_it_starts_anything():
     parameters, first, *_ = (cell.source for cell in read_code_cells(4))

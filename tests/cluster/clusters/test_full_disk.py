@@ -59,7 +59,7 @@ def fill(disk: Path, *, inodes: bool = False) -> None:
     ("provider", "inodes"),
     [
         pytest.param("embedded", False, marks=pytest.mark.before_release),
-        pytest.param("embedded", True, marks=pytest.mark.quick),
+        ("embedded", True),
         pytest.param("docker", True, marks=[needs("docker"), pytest.mark.before_release]),
     ],
 )

@@ -219,7 +219,6 @@ def test_sql_agrees_with_psql(own, observer, capsys, text):
     assert ("node.connect()" in advice) == leaves_transaction_open
 
 
-@pytest.mark.quick
 def test_lsns_sort_and_subtract_as_in_postgresql(own):
     rows = "('pg2', '0/FFF8000'::pg_lsn), ('pg3', '0/10004000'), ('pg4', NULL), ('pg5', '0/9')"
     frame = own.primary().sql(f"SELECT 1 AS timeline, * FROM (VALUES {rows}) AS t(node, lsn)")

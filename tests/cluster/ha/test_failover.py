@@ -192,7 +192,6 @@ def check_failover_under_load(
     ]  # fmt: skip
 
 
-@pytest.mark.quick
 def test_rows_lost_in_an_async_failover_are_listed_with_key_and_commit_time(
     own_cluster: Cluster, run: Run, generators: GeneratorPool
 ) -> None:

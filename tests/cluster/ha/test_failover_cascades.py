@@ -95,7 +95,6 @@ def test_failover_moves_only_the_replica_whose_upstream_is_down(chain):
     check_topology(chain, pg3="pg2", pg4="pg2")
 
 
-@pytest.mark.quick
 def test_failover_gives_the_new_primary_enough_direct_standbys(chain, caplog):
     pg1, pg2, pg3, _ = chain.nodes
     pg3.repoint(pg1)

@@ -66,7 +66,6 @@ def test_a_given_warmup_and_stages_keep_their_timing(cluster, options):
     assert get_warmup_s(run.blocks[0]) == pytest.approx(0.5)
 
 
-@pytest.mark.quick
 def test_starved_users_are_errors_although_their_requests_began_in_the_warmup(cluster):
     model = ServerModel(1, 0.01, served_clients=2)
     run = load_over_http(cluster, model, vus=10, duration_s=1, timeout_s=3)

@@ -45,10 +45,13 @@ def refused_after(ops, victim):
     return ops[is_refused], ops[~is_refused & (ops["start_ns"] > ops[is_refused]["start_ns"].min())]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("when", "how", "routed"),
-    [(ClosedLoop(20), "kill", False), (OpenLoop(200), "stop", False), (ClosedLoop(20), "stop", True)],
+    [
+        (ClosedLoop(20), "kill", False),
+        (OpenLoop(200), "stop", False),
+        pytest.param(ClosedLoop(20), "stop", True, marks=pytest.mark.quick),
+    ],
 )
 def test_requests_for_a_dead_node_fail_at_once_and_the_other_node_serves(seeded, victim, tmp_path, when, how, routed):
     spec = a_spec(GetUserWorkload(DATA), targets(seeded.replicas()), when, tmp_path / "run")

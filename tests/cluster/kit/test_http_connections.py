@@ -29,7 +29,7 @@ def get(port):
 @pytest.mark.parametrize(
     "load",
     [
-        pytest.param({"vus": 30, "think_s": 3}, marks=pytest.mark.quick),
+        {"vus": 30, "think_s": 3},
         {"rate": 5, "arrival": "constant"},
         {"vus": 1, "stages": "0:0,0:2,5:0", "connections": 5},
         {"vus": 2, "connections": 20},

@@ -144,7 +144,6 @@ def test_two_background_loads_follow_a_failover_and_record_it(own_cluster):
     assert f"{new.name} (replica → primary)" in [text.get_text() for text in ax.get_legend().get_texts()]
 
 
-@pytest.mark.quick
 def test_the_audit_finds_exactly_the_rows_that_a_partition_loses(own_cluster, make_cluster):
     kept = labkit.load_test(own_cluster, "insert", rounds=2, **BRIEF)
     own_cluster.wait_for_catchup()

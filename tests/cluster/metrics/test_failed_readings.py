@@ -162,7 +162,7 @@ def raise_io_error(*_):
 
 @pytest.mark.parametrize(
     "reading",
-    [pytest.param((psutil, "cpu_times"), marks=pytest.mark.quick), (PROCESS, "cpu_times"), "/proc/N/schedstat"],
+    [(psutil, "cpu_times"), (PROCESS, "cpu_times"), "/proc/N/schedstat"],
     ids=["machine", "generator", "server"],
 )
 def test_missing_cpu_time_is_neither_zero_nor_other_programs(lab, undisturbed, reading):

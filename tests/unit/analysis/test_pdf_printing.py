@@ -40,6 +40,7 @@ def has_ended(pid):
         return True
 
 
+@pytest.mark.slow
 def test_browser_that_stays_is_ended_with_its_child_once_the_file_is_complete(install_browser):
     install_browser("trap '' TERM INT", "sleep 200 &", "echo $$ $! >~/pids", "sleep 0.3", FINISH, "wait")
     assert pdf.convert_to_pdf(b"") == COMPLETE
@@ -47,6 +48,7 @@ def test_browser_that_stays_is_ended_with_its_child_once_the_file_is_complete(in
     wait_until(lambda: all(map(has_ended, pids)), 30, "the browser's end")
 
 
+@pytest.mark.slow
 def test_browser_that_stays_may_clean_up(install_browser):
     install_browser("trap 'touch ~/cleaned; exit' TERM", "sleep 200 &", FINISH, "wait")
     assert pdf.convert_to_pdf(b"") == COMPLETE
@@ -62,7 +64,7 @@ def test_failure_leaves_no_pdf_of_an_earlier_page(install_browser, tmp_path):
     assert not (tmp_path / "report.pdf").exists()
 
 
-@pytest.mark.parametrize("command", ["exit 0", "sleep 200"])
+@pytest.mark.parametrize("command", ["exit 0", pytest.param("sleep 200", marks=pytest.mark.slow)])
 def test_incomplete_file_is_an_error(install_browser, monkeypatch, command):
     monkeypatch.setattr(pdf, "_DEADLINE_S", 0.5)
     install_browser(command)

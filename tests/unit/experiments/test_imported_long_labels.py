@@ -41,6 +41,7 @@ def test_truncated_labels_stay_distinct_in_the_terminal():
     assert max(map(len, lines)) <= 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("labels", "sides", "success", "expected"),
     [
