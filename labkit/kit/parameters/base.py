@@ -241,7 +241,7 @@ class Parameters(BaseModel):
             unset = {name for name in cls.model_fields if values.get(name) is None}  # null in JSON or YAML: the default
             values = {name: value for name, value in values.items() if name not in unset | automatic}
         problems: list[str] = []
-        at_limits = None
+        invalid: Set[object] = set()
         try:
             parameters = validate(values)
         except ValidationError as error:
@@ -250,20 +250,26 @@ class Parameters(BaseModel):
                 problems += _translate_validation_error(cls, detail, values)
             invalid = {detail["loc"][0] for detail in errors}
             # Replace invalid values by their defaults, so that the combinations can still be checked.
-            valid = {name: value for name, value in values.items() if name not in invalid}
-            parameters, at_limits = validate(valid), validate(valid | _get_upper_limits(cls, invalid))
+            parameters = validate({name: value for name, value in values.items() if name not in invalid})
         parameters._replace_auto(automatic)
-        conflicts = parameters.find_conflicts()
-        if conflicts and at_limits is not None:
-            # A conflict that changes with the replacement is about the default, which the user did not give.
-            at_limits._replace_auto(automatic)
-            conflicts_at_limits = at_limits.find_conflicts()
-            conflicts = [conflict for conflict in conflicts if conflict in conflicts_at_limits]
+        conflicts = _find_conflicts_of_given_values(parameters, invalid)
         explicit = parameters.model_fields_set | automatic if info.context is None else info.context
         problems += conflicts + _find_ignored_value_problems(parameters, explicit, automatic)
         if problems:
             raise BadInput(problems)
         return parameters
+
+
+def _find_conflicts_of_given_values(parameters: Parameters, invalid: Set[object]) -> list[str]:
+    """Return the conflicts that are not about the defaults which replace the `invalid` values.
+
+    A conflict is about such a default if it changes when the parameter is at its upper limit instead.
+    """
+    conflicts = parameters.find_conflicts()
+    if not conflicts or not invalid:
+        return conflicts
+    at_limits = parameters.model_copy(update=_get_upper_limits(type(parameters), invalid)).find_conflicts()
+    return [conflict for conflict in conflicts if conflict in at_limits]
 
 
 def _get_upper_limits(kind: type[Parameters], names: Set[object]) -> dict[str, float]:

@@ -108,12 +108,14 @@ def test_all_invalid_parameter_combinations_are_reported(values: dict[str, objec
     [
         *(({"rate": rate, "vus": 0}, ["rate"]) for rate in (2_000_000, -1, "fast")),
         ({"duration_s": -1, "rounds": 500}, ["duration_s"]),
+        ({"connections": 0}, ["connections"]),
         ({"duration_s": -1, "rate": 9, "think_s": 1}, ["duration_s", "think_s"]),
     ],
 )
-def test_invalid_value_causes_no_conflict_with_its_default(values: dict[str, object], named: list[str]) -> None:
+@pytest.mark.parametrize("build", [ReadScaling.build, lambda values: ReadScaling(**values)], ids=["build", "class"])
+def test_invalid_value_causes_no_conflict_with_its_default(values, named, build):
     with pytest.raises(BadInput) as caught:
-        ReadScaling.build(values)
+        build(values)
     assert [problem.partition(":")[0] for problem in caught.value.problems] == named
 
 
