@@ -101,6 +101,22 @@ def _describe_arrivals(arrivals: Arrivals) -> str:
     return ", then ".join([load, *(f"{stage.value:,g}" for stage in arrivals.stages)])
 
 
+def _select_recent_seconds(
+    blocks: Sequence[LiveBlock], first_second: int
+) -> list[tuple[LiveBlock, dict[int, PerSecondStats]]]:
+    """Return the blocks of the last two minutes, each with its statistics by second since `first_second`.
+
+    Only blocks of the current workload count, since workloads differ in scale.
+    """
+    window_start = max((second for block in blocks for second in block.seconds), default=0) - WINDOW_S
+    selected = []
+    for block in blocks:
+        recent = {second - first_second: stats for second, stats in block.seconds.items() if second > window_start}
+        if recent and block.cell.workload == blocks[-1].cell.workload:
+            selected.append((block, recent))
+    return selected
+
+
 def _render_time_series(
     blocks: Sequence[LiveBlock],
     colours: Mapping[str, str],
@@ -111,17 +127,9 @@ def _render_time_series(
 ) -> str:
     """Render an SVG chart of throughput, errors, latency and CPU over time, with `status` in its heading.
 
-    Latency has a log scale, and p99 is dashed. The chart covers the last two minutes. It shows only blocks of the
-    current workload, since workloads differ in scale. The time axis starts at `first_second`, when the load began.
+    Latency has a log scale, and p99 is dashed. The time axis starts at `first_second`, when the load began.
     """
-    current = blocks[-1]
-    last_second = max((second for block in blocks for second in block.seconds), default=0)
-    same_workload = [block for block in blocks if block.cell.workload == current.cell.workload]
-    shown = [
-        (block, {second - first_second: s for second, s in block.seconds.items() if second > last_second - WINDOW_S})
-        for block in same_workload
-    ]
-    shown = [(block, seconds) for block, seconds in shown if seconds]
+    shown = _select_recent_seconds(blocks, first_second)
     shown_seconds = [second for _, seconds in shown for second in seconds]
     span = (min(shown_seconds, default=0), max(shown_seconds, default=0))
     if activity:  # Time passes even while the generator writes nothing.
@@ -139,7 +147,7 @@ def _render_time_series(
         rates += build_lines(lambda s: s.errors / s.span_s, "1 4", _RED)
         rate_title += f': successful, <tspan fill="{_RED}" font-weight="bold">errors dotted</tspan>'
     latencies = build_lines(lambda s: s.percentile_ms(0.5)) + build_lines(lambda s: s.percentile_ms(0.99), "5 3")
-    body = _render_heading(_describe_block(current), status)
+    body = _render_heading(_describe_block(blocks[-1]), status)
     body += _render_legend([block.cell.arm for block, _ in shown], colours)
     body += _render_panel(_TOP, rate_title, rates, _AxisScale.linear(_list_values(rates)), span)
     top, latency_title = _TOP + _HEIGHT + _GAP, "latency, ms (logarithmic): p50, p99 dashed"

@@ -43,12 +43,8 @@ def convert_to_json_value(value: Any, depth: int = 0) -> Any:
     """
     if depth > MAX_DEPTH:
         raise BadInput(f"a value of the request is nested more than {MAX_DEPTH} levels deep, or contains itself")
-    if isinstance(value, np.datetime64):
-        value = value.astype("datetime64[us]")
-    if isinstance(value, np.floating):
-        value = float(str(value))  # `item` would turn the float32 0.1 into 0.10000000149
     if isinstance(value, np.generic | np.ndarray):
-        value = value.tolist()
+        value = _convert_numpy_value(value)
     if value is None or type(value).__name__ in ("NAType", "NaTType"):
         return None
     if isinstance(value, float | Decimal):
@@ -65,6 +61,14 @@ def convert_to_json_value(value: Any, depth: int = 0) -> Any:
     if isinstance(value, bytes | memoryview):
         return value.hex()
     return value if isinstance(value, str | int) else str(value)
+
+
+def _convert_numpy_value(value: np.generic | np.ndarray) -> Any:
+    if isinstance(value, np.datetime64):
+        return value.astype("datetime64[us]").item()
+    if isinstance(value, np.floating):
+        return float(str(value))  # `item` would turn the float32 0.1 into 0.10000000149
+    return value.tolist()
 
 
 def _truncate_to_date(value: Any) -> str | None:
