@@ -124,12 +124,18 @@ def _is_world_executable_binary(program: str) -> bool:
     """Return whether `program` is the absolute path of an ELF binary that every user may execute."""
     path = Path(program)
     try:
+        if not (path.is_absolute() and path.is_file()):
+            return False
         components = {path, *path.parents, *path.resolve().parents}
-        if not (path.is_absolute() and path.is_file() and all(p.stat().st_mode & stat.S_IXOTH for p in components)):
+        link = path
+        while link.is_symlink():  # `is_file` has ruled out a loop. A link between the two ends may be private.
+            link = link.parent / link.readlink()
+            components.update(link.parents)
+        if not all(component.stat().st_mode & stat.S_IXOTH for component in components):
             return False
         with path.open("rb") as file:
             return file.read(4) == b"\x7fELF"
-    except OSError, RuntimeError:  # RuntimeError: a symlink loop
+    except OSError:
         return False
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import stat
 import subprocess
 import sys
@@ -11,6 +12,8 @@ from typing import NoReturn
 
 import pytest
 import yaml
+from fixtures.clusters import folder_for_servers
+from fixtures.optional_programs import needs
 
 from labkit._internal.remedies import Remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
@@ -174,6 +177,20 @@ def test_missing_labkit_python_interpreter_is_refused(monkeypatch: pytest.Monkey
     with pytest.raises(ProviderUnavailable, match=r"/nowhere/python3: No such file") as refused:
         python_interpreter.find_interpreter(server_account.choose_server_account())
     assert "LABKIT_PYTHON" in str(refused.value)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root runs the servers as another user")
+@needs("patroni")
+def test_interpreter_behind_a_link_in_a_private_folder_is_replaced(monkeypatch, tmp_path):
+    tmp_path.chmod(0o700)
+    (tmp_path / "python").symlink_to(os.path.realpath(sys.executable))
+    user = server_account.choose_server_account()
+    with folder_for_servers(None) as public:
+        (public / "python").symlink_to(tmp_path / "python")
+        monkeypatch.setattr(sys, "executable", str(public / "python"))
+        program = python_interpreter._find_interpreter_cached.__wrapped__(user, "").program
+        assert subprocess.run([program, "-V"], check=False, **user.subprocess_user_options).returncode == 0
 
 
 def test_missing_patroni_error_names_the_packages_to_install(monkeypatch: pytest.MonkeyPatch) -> None:

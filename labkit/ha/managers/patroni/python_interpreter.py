@@ -6,7 +6,8 @@ folder has mode 0700, Patroni fails with exit code 255 and no message. So each c
 
 1. `LABKIT_PYTHON`: if it is set, it is either used or reported as an error, never skipped
 2. the interpreter that runs labkit
-3. a system interpreter of the same minor version, with a copy of Patroni's packages in labkit's folder below /var/tmp
+3. a system interpreter of the same minor version, or the real path of labkit's interpreter, with a copy of Patroni's
+   packages in labkit's folder below /var/tmp
 """
 
 from __future__ import annotations
@@ -156,7 +157,8 @@ def _iter_candidate_interpreters(requested: str) -> Iterator[str]:
     minor = f"python3.{sys.version_info.minor}"
     search_path = os.pathsep.join(["/usr/bin", "/usr/local/bin", "/opt/homebrew/bin", os.environ.get("PATH", "")])
     folders = dict.fromkeys(search_path.split(os.pathsep))
-    yield from dict.fromkeys(program for folder in folders if (program := shutil.which(minor, path=folder)))
+    programs = [program for folder in folders if (program := shutil.which(minor, path=folder))]
+    yield from dict.fromkeys([*programs, os.path.realpath(sys.executable)])
 
 
 def _copy_patroni_packages() -> Path:
