@@ -7,6 +7,7 @@ import csv
 import datetime as dt
 import io
 import json
+import math
 import re
 import struct
 import zlib
@@ -72,7 +73,8 @@ def write_hlog(run: Run, file: TextIO) -> None:
     for block in read_measured_blocks(run):
         tag = f"{block.facts.workload}.{block.facts.arm}".replace(",", "-").replace(" ", "-")
         begins_s = block.facts.warm_until_ns / 1e9
-        for number, rows in block.iter_time_bins(HLOG_INTERVAL_S, asked=True):
+        intervals = math.ceil(block.measured_s / HLOG_INTERVAL_S)
+        for number, rows in block.iter_time_bins(HLOG_INTERVAL_S, intervals, asked=True):
             latency_ns = rows.get_latencies_ms("latency").astype(np.float64) * 1e6
             if not len(latency_ns):
                 continue

@@ -219,12 +219,15 @@ class MeasuredBlock:
         """Yield (bin number, requests) for time bins of `width_s` seconds, starting at the end of the warm-up.
 
         By default a request belongs to the bin in which its response arrived. With `asked`, it belongs to the bin in
-        which it was scheduled, and a request of the warm-up that counts in the results belongs to the first bin.
+        which it was scheduled, and a request of the warm-up that counts in the results belongs to the first bin. A turn
+        counts the requests that completed in it, so it is always divided by response: its last scheduled requests are
+        only the fast ones.
 
         Empty bins are skipped. If `count` is given, there are that many bins and the last one also takes all later
         requests. Raises RunUnreadable.
         """
         last_bin = np.inf if count is None else count - 1
+        is_binned_by_start = asked and self.facts.batch is None
         edges, buffered_rows = [0.0], 0
         for chunk in sorted(self._chunks, key=lambda chunk: chunk.get_first_time_s(asked=asked)):
             span = min(chunk.get_first_time_s(asked=asked) // width_s, last_bin)
@@ -242,7 +245,7 @@ class MeasuredBlock:
             ]
             parts = []
             for rows in map(self._read_chunk, overlapping_chunks):
-                times_s = rows.scheduled_start_s if asked else rows.done_s
+                times_s = rows.scheduled_start_s if is_binned_by_start else rows.done_s
                 # Clip at 0, because a request of the warm-up has a negative time.
                 number = np.clip(np.floor(times_s / np.float32(width_s)), 0, last_bin)
                 selected = (number >= first) & (number < end) & (rows.due if asked else rows.completed)

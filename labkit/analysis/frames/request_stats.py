@@ -160,7 +160,8 @@ def per_second(run: Run) -> pd.DataFrame:
     - workload, arm (str); round (int).
     - second (float): the middle of the bin on the arm's time axis.
     - requests_per_s (float): successful responses in the bin, counted as in `run.table()`. The other columns cover
-      the requests that were due in it, and their times are NaN if none succeeded or timed out.
+      the requests that were due in it (in a turn, those that ended in it), and their times are NaN if none succeeded
+      or timed out.
     - errors_per_minute (float).
     - p50_ms, p90_ms, p99_ms (float): latency.
     - wait_p50_ms, wait_p99_ms (float): the wait for a connection.

@@ -182,7 +182,7 @@ def piled_up(run: Run) -> pd.DataFrame:
 def _has_growing_latency(block: MeasuredBlock) -> bool:
     """Return whether successful requests took clearly longer in the last third of a block than in the first.
 
-    Requests are assigned to thirds by their due time or, in an interrupted block, by the time of their response.
+    Requests are assigned to thirds by their due time or, in a turn or an interrupted block, by their response.
     """
     spans = block.iter_time_bins(block.measured_s / 3, 3, asked=not block.facts.interrupted)
     mean_ms = {third: float(rows.latency_ms[rows.ok].mean()) for third, rows in spans if rows.ok.any()}

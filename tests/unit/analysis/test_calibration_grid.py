@@ -84,6 +84,12 @@ def test_waves_give_the_capacity_with_and_without_a_queue(tmp_path, vus, workers
     assert run.per_second().requests_per_s.to_numpy() == pytest.approx(model.capacity, rel=0.05)
 
 
+def test_steady_latency_is_steady_up_to_the_end_of_a_turn(tmp_path):
+    rows = simulate_requests(ServerModel(1000, 0.8, variation=1), 17, vus=1000)
+    run = store_load(tmp_path, rows, 10, 16, "turns", vus=1000)
+    assert run.per_second().p90_ms.tolist() == pytest.approx([run.table().p90_ms.item()] * 8, rel=0.2)
+
+
 @pytest.mark.parametrize("variation", [0.01, 0.05, 0.3, 1])
 def test_a_server_that_shares_its_cpu_among_all_requests(tmp_path, variation):
     rows = simulate_processor_sharing(1000, 0.02, variation, until_s=20)
