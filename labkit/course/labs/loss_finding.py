@@ -132,7 +132,7 @@ def _describe_speeds(kills: Sequence[_AuditedKill]) -> str:
     if len(speeds) == 1:
         return f"{sentence}."
     name, rate, latency_ms = speeds[1]
-    caution = "These are two loads in a row, so the difference is rough."
+    caution = "These are two loads in a row, so noise can outweigh the cost of waiting for a replica."
     return f"{sentence}, and {name} {rate} rows/s with {latency_ms} ms. {caution}"
 
 
