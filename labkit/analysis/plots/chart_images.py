@@ -6,6 +6,7 @@ import base64
 import io
 import itertools
 import math
+import re
 import textwrap
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -102,10 +103,16 @@ def _draw_bars(chart: BarChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
             ax.plot([low, high], [index, index], color="black", linewidth=1, marker="|")
         label = ": ".join(filter(None, [bar.label, bar.text or format_number(bar.value)]))
         label += f" ({bar.small})" if bar.small else ""
-        ax.text(0, index - 0.22, textwrap.fill(label, line_chars * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
+        ax.text(0, index - 0.22, _wrap_label(label, line_chars * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
     ax.set(xlim=(0, chart.compute_scale().high * 1.01), ylim=(len(chart.bars) - 0.7, -0.7))
     ax.set_axis_off()
     return {part.name: Patch(color=part.fill) for bar in chart.bars for part in bar.parts}
+
+
+def _wrap_label(label: str, width: int) -> str:
+    """Break a label into lines, but not within a figure in parentheses, such as "(+73 %)" or "(p99 908)"."""
+    unbreakable = re.sub(r"\([^()]{1,15}\)", lambda figure: figure[0].replace(" ", "\N{NO-BREAK SPACE}"), label)
+    return textwrap.fill(unbreakable, width).replace("\N{NO-BREAK SPACE}", " ")
 
 
 def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
