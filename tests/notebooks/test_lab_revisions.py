@@ -43,9 +43,9 @@ def test_unknown_revision_is_refused_with_the_advice_to_upgrade(revision):
         exec("labkit.start_lab(2, revision=revision)", {"labkit": labkit, "revision": revision})
 
 
-@pytest.mark.parametrize("arguments", [*map(str, LAB_PARAMETERS), "1, revision=1", "4, revision=1"])
+@pytest.mark.parametrize("arguments", [*map(str, LAB_PARAMETERS), "1, revision=1", "4, revision=1", "4, revision=2"])
 def test_outdated_copy_is_refused_before_its_parameters_and_told_how_to_get_the_current_lab(arguments):
     reserved = set(RESERVATIONS)
-    with pytest.raises(labkit.BadInput, match=r"(?s)too old.*labkit lab \. --copy-only"):
+    with pytest.raises(labkit.BadInput, match=r"(?s)too old.*`labkit lab \. --copy-only`.*move your .*answers"):
         exec(f"labkit.start_lab({arguments})", {"labkit": labkit, "duration_s": "soon"})
     assert set(RESERVATIONS) == reserved

@@ -13,7 +13,6 @@ from releases import labs
 import labkit
 from generate.saved_labs import find_saved_labs
 from labkit.course.labs.lab_parameters import LAB_PARAMETERS
-from labkit.course.labs.lab_reservation import RESERVATIONS
 from labkit.course.provenance import lab_cells
 from labkit.course.provenance.lab_cells import LabCells
 from labkit.kit.parameters.notebook_parameters import read_literal_assignments
@@ -29,7 +28,7 @@ def read_code_cells(number):
 @pytest.mark.quick
 def test_only_one_release_has_labs_and_it_has_all():
     (folder,) = SAVED_LABS[1].parents[2].glob("*/labs")
-    assert len(list(folder.iterdir())) == len(SAVED_LABS) == 5
+    assert len(list(folder.iterdir())) == len(SAVED_LABS) == 6
 
 
 @pytest.mark.quick
@@ -53,13 +52,14 @@ def test_every_released_parameter_is_still_a_parameter_with_its_value(number, ca
     released = read_literal_assignments(code)
     assert variables.items() >= released.items()
     assert released.keys() <= {*lab.model_fields, *lab.unchecked}
-    given = {name: value for name, value in released.items() if value is not None and name not in lab.unchecked}
+    left_to_labkit = {*lab.unchecked, *(name for name in lab.accepts_auto if released.get(name) == "auto")}
+    given = {name: value for name, value in released.items() if value is not None and name not in left_to_labkit}
     assert {name: getattr(checked, name) for name in checked.model_fields_set} == given
     assert capsys.readouterr().err == ""
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("number", sorted(SAVED_LABS.keys() - {4}))
+@pytest.mark.parametrize("number", SAVED_LABS)
 def test_released_revision_is_accepted(number):
     LAB_PARAMETERS[number].check_revision(labs.read_revision(read_code_cells(number)))
 
@@ -128,14 +128,3 @@ def test_saved_lab_2_runs_through_to_its_hand_in(tmp_path):
     checks = "assert audit.acknowledged > 0 and audit.lost == 0, audit"
     report = run_saved_lab(2, tmp_path, checks, vus=3, duration_s=1)
     assert "acknowledged" in report
-
-
-@pytest.mark.usefixtures("lab_data")
-def test_saved_lab_4_is_refused_with_the_upgrade_step_before_it_starts_anything():
-    parameters, first, *_ = (cell.source for cell in read_code_cells(4))
-    variables, reserved = {"In": [parameters]}, set(RESERVATIONS)
-    exec(parameters, variables)
-    with pytest.raises(labkit.BadInput, match=r"(?s)too old.*`labkit lab \. --copy-only`.*move your .*answers"):
-        exec(first, variables)
-    assert "job" not in variables
-    assert set(RESERVATIONS) == reserved
