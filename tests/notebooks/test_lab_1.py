@@ -75,7 +75,7 @@ def test_lab_1_moves_the_load_to_the_replicas(request, execution, provider):
 @pytest.mark.usefixtures("lab_data")
 def test_make_writes_the_page_of_lab_1_with_every_metric(tmp_path):
     (labs := tmp_path / "notebooks/labs").mkdir(parents=True)
-    write_small_lab(labs, 1, "", LAB_1_SIZES)
+    write_small_lab(labs, 1, "", LAB_1_SIZES | {"quota_cpus": 0})  # test_make_report.py covers the quota
     (lab,) = labs.iterdir()
     lab.write_text(lab.read_text().replace(r"\"search-users\": \"search-users\",", ""))  # one query suffices
     try:

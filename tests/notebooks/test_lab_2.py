@@ -78,5 +78,5 @@ def check_finding(finding, losses, lead):
     assert len(speeds) == 2
     for rate, latency_ms in speeds:  # Little's law: each of the 3 writers has one commit in flight
         assert 0.5 < parse_number(rate) * parse_number(latency_ms) / 1000 <= 3.3
-    assert "rough" in lines["Cost."]
+    assert "two loads in a row" in lines["Cost."]
     assert not re.search("significant|separate run|stale", finding)

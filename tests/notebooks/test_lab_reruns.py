@@ -124,7 +124,7 @@ def test_reruns_of_lab_2_in_a_front_end_without_cell_ids(tmp_path):
         assert report.count("out of date") == 1
         assert "was 0 rows ahead" not in report
         assert "| asynchronous | pg2 |" in report
-        assert not re.search(r"\| ANY 1 \| pg|rough|\(`ANY 1`\) lost", report)
+        assert not re.search(r"\| ANY 1 \| pg|two loads in a row|\(`ANY 1`\) lost", report)
         lost = re.search(r"kill, asynchronous replication lost ([\d,]+ of [\d,]+) ", report)[1]
 
         check_reruns(lab, FINDING, LAB_2_IN_OTHER_MODE)

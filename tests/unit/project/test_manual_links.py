@@ -44,6 +44,7 @@ def resolves(link: str, folder: Path, own_file: Path) -> bool:
     return target.exists() and anchor in manual_pages.read_anchors(target)
 
 
+@pytest.mark.slow
 def test_relative_links_in_pages_and_notebooks_resolve() -> None:
     broken = []
     for file in (file for file in list_files() if file.suffix in {".md", ".ipynb"}):
@@ -54,6 +55,7 @@ def test_relative_links_in_pages_and_notebooks_resolve() -> None:
     assert not broken, "\n".join(broken)
 
 
+@pytest.mark.slow
 def test_pages_mentioned_in_source_and_configuration_exist() -> None:
     broken = []
     for file in list_files():
