@@ -97,6 +97,9 @@ def test_quorum_proof_depends_on_no_password_time_zone_or_default_locale(tmp_pat
         old.configure({"synchronous_standby_names": ""})
         insert_row(project, old.name, "lost")
         old.configure(names)
+        # pg_reload_conf() only signals the postmaster, and Docker receives its log lines later still.
+        restored = f'changed to "{names["synchronous_standby_names"]}"'
+        wait_until(lambda: log_completeness.read_log_since_start(old).count(restored) == 2, 20, "the logged reload")
         assert not log_completeness.explain_incomplete_log(old, log_completeness.read_log_since_start(old))
         assert "synchronous_********_names" in "".join(old.log("standby")["message"])
         old.kill()
