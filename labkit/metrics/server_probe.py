@@ -16,6 +16,7 @@ from typing import Any, cast
 
 import psycopg
 
+from labkit._internal.names import DISCONNECTED_PREFIX
 from labkit.clusters import sql, subscriptions
 from labkit.clusters.capabilities import NodeControl, ResourceUsage, SupportsOnDemandUsageMetrics, SupportsUsageMetrics
 from labkit.clusters.node import Node
@@ -55,8 +56,10 @@ SELECT count(*) AS clients,
        CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8)
             ELSE (SELECT to_hex(received_tli) FROM pg_stat_wal_receiver WHERE status = 'streaming') END AS timeline,
        -- A role without pg_read_all_stats sees the WAL receiver's row, but not its status.
-       CASE WHEN pg_is_in_recovery() THEN EXISTS (
-            SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming' OR status IS NULL) END AS is_streaming
+       -- A disconnected replica's receiver has the status 'streaming' for a moment, each time that it is refused.
+       CASE WHEN pg_is_in_recovery()
+            THEN EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming' OR status IS NULL)
+                 AND NOT starts_with(current_setting('primary_slot_name'), '{DISCONNECTED_PREFIX}') END AS is_streaming
 FROM clients"""
 _SET_TIMEOUT = """
 SELECT set_config(name, least(nullif(setting::int, 0), 2000)::text, false) FROM pg_settings

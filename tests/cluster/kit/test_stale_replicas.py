@@ -79,3 +79,14 @@ def test_a_role_without_pg_monitor_sees_which_replica_streams(nodes, tmp_path):
         sampler.sample_now()
     samples = run.table("samples").query("metric == 'streaming'")
     assert set(zip(samples.node, samples.value, strict=True)) == {("pg2", 1), ("pg3", 0)}
+
+
+def test_refused_connection_attempts_are_not_sampled_as_streaming(make_cluster, tmp_path):
+    (replica,) = make_cluster(replicas=1).replicas()
+    replica.configure({"wal_retrieve_retry_interval": "1ms"})
+    replica.disconnect()
+    run = RunStore(tmp_path).create("sampling", {})
+    with Sampler([replica], run, 0.2) as sampler:
+        for _ in range(100):
+            sampler.sample_now()
+    assert set(run.table("samples").query("metric == 'streaming'").value) == {0}
