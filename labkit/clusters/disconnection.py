@@ -208,6 +208,14 @@ def has_disconnect_setting(connection: sql.Connection) -> bool:
     return sql.read_settings_fast(connection, [_SETTING])[_SETTING].startswith(DISCONNECTED_PREFIX)
 
 
+def has_connected_wal_receiver(connection: sql.Connection) -> bool:
+    """Return whether a server has a WAL receiver, other than the short-lived ones of a disconnected replica.
+
+    pg_stat_wal_receiver shows each of those as `streaming` until the upstream has refused its slot.
+    """
+    return sql.has_wal_receiver(connection) and not has_disconnect_setting(connection)
+
+
 def is_disconnected(node: Node) -> bool:
     """Return whether `node` is a responsive replica that `disconnect` has stopped."""
     with contextlib.suppress(ClusterError), _open_session(node) as connection:

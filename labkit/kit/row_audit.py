@@ -149,7 +149,10 @@ def audit(
     with node.session() as connection:
         if not _belongs_to_cluster(node, connection, target.system_identifier):
             raise BadInput(f"on: {node.name} does not belong to the cluster that {run.id} has written to")
-        lag_warning = rows_in_transit.wait_for_arrival(node, connection)
+        # Read this once: a replica that connects later has not been waited for, so its missing rows are not lost.
+        wal_source = rows_in_transit.find_wal_source(node, connection)
+        is_streaming = wal_source is not None
+        lag_warning = rows_in_transit.wait_for_arrival(node, connection, wal_source)
         rows_in_transit.wait_for_replay(node, connection)
         history = _read_history(connection)
         if isinstance(target, KeyedWritesTarget):
@@ -158,7 +161,7 @@ def audit(
             findings = _audit_http_writes(run, target, request, node, connection, key_column)
         else:
             findings = _Findings(_audit_inserts(run, target, node, connection))
-        role = _read_audited_role(run, node, connection, is_behind=bool(lag_warning))
+        role = _read_audited_role(run, node, connection, is_streaming=is_streaming, is_behind=bool(lag_warning))
     result = findings.result
     if result.lost and lag_warning:
         result = _add_warning(result, lag_warning)
@@ -242,7 +245,7 @@ def _read_history(connection: sql.Connection) -> timeline_history.TimelineHistor
 
 
 def _read_audited_role(
-    run: Run, node: Node, connection: sql.Connection, *, is_behind: bool
+    run: Run, node: Node, connection: sql.Connection, *, is_streaming: bool, is_behind: bool
 ) -> stored_audits.AuditedRole:
     """Compare the node's role and WAL position with those of the other nodes, and with its role before the load."""
     old_primaries = _list_primaries_before_load(run)
@@ -250,7 +253,7 @@ def _read_audited_role(
     position = sql.read_wal_position(connection)
     if (node.is_standalone and has_other_primary) or subscriptions.subscribes_to_cluster(node, connection):
         return "standalone node"
-    if has_other_primary and rows_in_transit.is_receiving_wal(node, connection):
+    if has_other_primary and is_streaming:
         return "lagging replica" if is_behind else "streaming replica"
     if node.name in old_primaries:
         return "old primary" if has_other_primary or position.role == "replica" else "original primary"

@@ -6,7 +6,7 @@ import contextlib
 import time
 
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import connection_reuse, replica_lag, sql, subscriptions
+from labkit.clusters import connection_reuse, disconnection, replica_lag, sql, subscriptions
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import becomes_true_within, wait_until
 from labkit.errors import ClusterError, WaitTimeout
@@ -24,16 +24,19 @@ def find_live_primary(node: Node) -> Node | None:
     return next((other for other in others if not other.is_frozen() and query_role_or_none(other) == "primary"), None)
 
 
-def is_receiving_wal(node: Node, connection: sql.Connection) -> bool:
-    """Return whether a node has a WAL receiver, and a live primary from which it has not diverged."""
-    primary = find_live_primary(node) if sql.has_wal_receiver(connection) else None
-    return primary is not None and not replica_lag.find_diverged_replicas(primary, [node])
+def find_wal_source(node: Node, connection: sql.Connection) -> Node | None:
+    """Return the live primary, if the node has a WAL receiver and has not diverged from that primary."""
+    primary = find_live_primary(node) if disconnection.has_connected_wal_receiver(connection) else None
+    if primary is None or replica_lag.find_diverged_replicas(primary, [node]):
+        return None
+    return primary
 
 
-def wait_for_arrival(node: Node, connection: sql.Connection) -> str:
-    """Wait until a streaming replica or a subscriber has all commits of a live primary; if not, return a warning."""
+def wait_for_arrival(node: Node, connection: sql.Connection, wal_source: Node | None) -> str:
+    """Wait until a subscriber, or a replica of `wal_source`, has all commits of the primary; else return a warning."""
     is_subscriber = subscriptions.subscribes_to_cluster(node, connection)
-    if not (is_subscriber or is_receiving_wal(node, connection)) or (primary := find_live_primary(node)) is None:
+    primary = find_live_primary(node) if is_subscriber else wal_source
+    if primary is None:
         return ""
 
     def has_arrived(lsn: int) -> bool:

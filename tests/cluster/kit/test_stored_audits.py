@@ -12,6 +12,7 @@ from labkit.cli import run_list_rows
 from labkit.cli.audit_command import audit_command
 from labkit.clusters.waiting import wait_until
 from labkit.errors import RunDamaged
+from labkit.kit import row_audit
 
 BRIEF = {"rate": 100, "duration_s": 0.5, "warmup_s": 0}
 
@@ -98,6 +99,36 @@ def test_a_replica_that_catches_up_with_a_restarted_primary_has_lost_nothing(mak
     replica.reconnect()
     assert labkit.audit(run, on=replica).passed
     assert run_audit_command(run) == (0, [False, True])
+
+
+def test_a_replica_that_reconnects_after_its_rows_were_counted_shows_no_loss(make_cluster, monkeypatch):
+    cluster = make_cluster(replicas=1)
+    (replica,) = cluster.replicas()
+    replica.disconnect()
+    run = labkit.load_test(cluster, "insert", **BRIEF)
+    audit_inserts = row_audit._audit_inserts
+
+    def count_and_reconnect(*arguments):
+        result = audit_inserts(*arguments)
+        replica.reconnect()
+        return result
+
+    monkeypatch.setattr(row_audit, "_audit_inserts", count_and_reconnect)
+    assert labkit.audit(run, on=replica).lost
+    assert "are missing on the disconnected replica" in run.audits().text[0]
+    assert run.passed
+
+
+def test_refused_connection_attempts_do_not_make_a_disconnected_replica_a_streaming_one(make_cluster):
+    cluster = make_cluster(replicas=1)
+    (replica,) = cluster.replicas()
+    replica.configure({"wal_retrieve_retry_interval": "1ms"})
+    replica.disconnect()
+    run = labkit.load_test(cluster, "insert", **BRIEF)
+    for _ in range(20):
+        assert not labkit.audit(run, on=replica).warnings
+    assert all("are missing on the disconnected replica" in text for text in run.audits().text)
+    assert run.passed
 
 
 def test_audits_survive_concurrency_and_copies_and_need_no_writable_folder(make_cluster, tmp_path, caplog):

@@ -11,7 +11,7 @@ from typing import Any
 from labkit._internal.number_formatting import join_with_and
 from labkit._internal.progress import is_interactive_notebook, is_unattended_notebook, print_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import disconnection, sql
+from labkit.clusters import disconnection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose import checks, managers
@@ -72,7 +72,7 @@ def check_streaming(stack: ComposeCluster) -> None:
 
 def _is_streaming(replica: Node) -> bool:
     with replica._own_session() as connection:
-        return sql.has_wal_receiver(connection) and not disconnection.has_disconnect_setting(connection)
+        return disconnection.has_connected_wal_receiver(connection)
 
 
 def check_failover(stack: ComposeCluster, mode: str) -> None:
