@@ -6,7 +6,6 @@ import base64
 import io
 import itertools
 import math
-import re
 import textwrap
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -19,7 +18,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
 from labkit._internal.number_formatting import finite_or_none, format_number, format_relative_change
-from labkit.analysis.charts.bars import BarChart, Segment
+from labkit.analysis.charts.bars import Bar, BarChart, Segment
 from labkit.analysis.charts.change_chart import ChangeChart, choose_row_colour, format_change_tick, get_metric_title
 from labkit.analysis.charts.markup import COLOURS
 from labkit.analysis.charts.notebook_output import CellOutput
@@ -101,18 +100,22 @@ def _draw_bars(chart: BarChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
             left += part.value
         if low is not None and high is not None:
             ax.plot([low, high], [index, index], color="black", linewidth=1, marker="|")
-        label = ": ".join(filter(None, [bar.label, bar.text or format_number(bar.value)]))
-        label += f" ({bar.small})" if bar.small else ""
-        ax.text(0, index - 0.22, _wrap_label(label, line_chars * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
+        ax.text(0, index - 0.22, _wrap_label(bar, line_chars * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
     ax.set(xlim=(0, chart.compute_scale().high * 1.01), ylim=(len(chart.bars) - 0.7, -0.7))
     ax.set_axis_off()
     return {part.name: Patch(color=part.fill) for bar in chart.bars for part in bar.parts}
 
 
-def _wrap_label(label: str, width: int) -> str:
-    """Break a label into lines, but not within a figure in parentheses, such as "(+73 %)" or "(p99 908)"."""
-    unbreakable = re.sub(r"\([^()]{1,15}\)", lambda figure: figure[0].replace(" ", "\N{NO-BREAK SPACE}"), label)
-    return textwrap.fill(unbreakable, width).replace("\N{NO-BREAK SPACE}", " ")
+def _wrap_label(bar: Bar, width: int) -> str:
+    """Break a bar's label and value into lines. Its note, such as "(+73 %)", follows them on one line."""
+    lines = textwrap.wrap(": ".join(filter(None, [bar.label, bar.text or format_number(bar.value)])), width)
+    if bar.small:
+        note = f"({bar.small})"
+        if lines and len(f"{lines[-1]} {note}") <= width:
+            lines[-1] += f" {note}"
+        else:
+            lines.append(note)
+    return "\n".join(lines)
 
 
 def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
