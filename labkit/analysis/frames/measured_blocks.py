@@ -228,36 +228,34 @@ class MeasuredBlock:
         """
         last_bin = np.inf if count is None else count - 1
         is_binned_by_start = asked and self.facts.batch is None
+        for first, end in self._plan_passes(width_s, last_bin, asked=asked):
+            # Allow a margin of one bin, because a chunk's start and end times have float32 rounding errors.
+            chunks = self._list_chunks_between((first - 1) * width_s, (end + 1) * width_s, asked=asked)
+            parts = []
+            for rows in map(self._read_chunk, chunks):
+                times_s = rows.scheduled_start_s if is_binned_by_start else rows.done_s
+                # Clip at 0, because a request of the warm-up has a negative time.
+                number = np.clip(np.floor(times_s / np.float32(width_s)), 0, last_bin)
+                selected = (number >= first) & (number < end) & (rows.due if asked else rows.completed)
+                parts.append((number[selected], rows.select(selected)))
+            yield from _group_by_bin(parts)
+
+    def _plan_passes(self, width_s: float, last_bin: float, *, asked: bool) -> Iterable[tuple[float, float]]:
+        """Divide the time bins into ranges (first, end), each with about `ROWS_PER_PASS` requests."""
         edges, buffered_rows = [0.0], 0
         for chunk in sorted(self._chunks, key=lambda chunk: chunk.get_first_time_s(asked=asked)):
             span = min(chunk.get_first_time_s(asked=asked) // width_s, last_bin)
             if buffered_rows + chunk.count > ROWS_PER_PASS and span > edges[-1]:
                 edges, buffered_rows = [*edges, span], 0
             buffered_rows += chunk.count
-        for first, end in itertools.pairwise([*edges, np.inf]):
-            # Read the chunks that overlap bins `first` to `end`, with a margin of one bin, because a chunk's start and
-            # end times have float32 rounding errors. The loop below selects the exact requests.
-            overlapping_chunks = [
-                chunk
-                for chunk in self._chunks
-                if chunk.last_done_s >= (first - 1) * width_s
-                and chunk.get_first_time_s(asked=asked) <= (end + 1) * width_s
-            ]
-            parts = []
-            for rows in map(self._read_chunk, overlapping_chunks):
-                times_s = rows.scheduled_start_s if is_binned_by_start else rows.done_s
-                # Clip at 0, because a request of the warm-up has a negative time.
-                number = np.clip(np.floor(times_s / np.float32(width_s)), 0, last_bin)
-                selected = (number >= first) & (number < end) & (rows.due if asked else rows.completed)
-                parts.append((number[selected], rows.select(selected)))
-            if not any(len(number) for number, _ in parts):
-                continue
-            number = np.concatenate([part[0] for part in parts])
-            rows = RequestArrays.concatenate(part[1] for part in parts)
-            order = np.argsort(number, kind="stable")
-            bins, begins = np.unique(number[order], return_index=True)
-            for bin_number, begin, stop in zip(bins, begins, [*begins[1:], len(order)], strict=True):
-                yield int(bin_number), rows.select(order[begin:stop])
+        return itertools.pairwise([*edges, np.inf])
+
+    def _list_chunks_between(self, from_s: float, to_s: float, *, asked: bool) -> list[_RequestChunk]:
+        return [
+            chunk
+            for chunk in self._chunks
+            if chunk.last_done_s >= from_s and chunk.get_first_time_s(asked=asked) <= to_s
+        ]
 
     def count_responses_per_bin(self) -> npt.NDArray[np.float64]:
         """Divide the successful responses among the `time_bins`. Raises RunUnreadable."""
@@ -331,6 +329,18 @@ class MeasuredBlock:
         """Free the cached requests; they are read from disk again when needed."""
         for chunk in self._chunks:
             chunk.rows = None
+
+
+def _group_by_bin(parts: Sequence[tuple[Float32Array, RequestArrays]]) -> Iterator[tuple[int, RequestArrays]]:
+    """Yield (bin number, requests) in ascending order. Each part has requests, and the bin number of each."""
+    if not any(len(number) for number, _ in parts):
+        return
+    number = np.concatenate([part[0] for part in parts])
+    rows = RequestArrays.concatenate(part[1] for part in parts)
+    order = np.argsort(number, kind="stable")
+    bins, begins = np.unique(number[order], return_index=True)
+    for bin_number, begin, stop in zip(bins, begins, [*begins[1:], len(order)], strict=True):
+        yield int(bin_number), rows.select(order[begin:stop])
 
 
 def _read_row_group(location: RowGroupLocation) -> OpsRowGroup:
