@@ -6,7 +6,7 @@ import contextlib
 import copy
 import numbers
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -393,11 +393,7 @@ class Cluster:
         reasons = {node.name: explain_why_not_following_primary(node, others) for node in others}
         configured = [node for node in others if roles[node.name] == "replica" and reasons[node.name] is None]
         upstreams = {node: topology.read_upstream(node, others) or primary for node in configured}
-        for upstream in {upstream for upstream in upstreams.values() if roles[upstream.name]}:
-            with contextlib.suppress(ClusterError):  # the upstream has failed meanwhile
-                reasons |= find_streaming_failures(
-                    upstream, [node for node in configured if upstreams[node] is upstream]
-                )
+        reasons |= _find_upstream_failures(upstreams, roles)
         return {
             name: ClusterError(reason, node=name, remedy=self._make_remedy("rejoin", "makes it a replica", node=name))
             for name, reason in reasons.items()
@@ -771,6 +767,15 @@ def _check_running(nodes: Iterable[Node]) -> None:
     for node in nodes:
         if not node.control.running():
             raise ClusterError("the server is not running", node=node.name)
+
+
+def _find_upstream_failures(upstreams: Mapping[Node, Node], roles: Mapping[str, Role | None]) -> dict[str, str]:
+    """Map the name of each replica that can never stream from its upstream to the reason, if that one responds."""
+    reasons: dict[str, str] = {}
+    for upstream in {upstream for upstream in upstreams.values() if roles[upstream.name]}:
+        with contextlib.suppress(ClusterError):  # the upstream has failed meanwhile
+            reasons |= find_streaming_failures(upstream, [node for node in upstreams if upstreams[node] is upstream])
+    return reasons
 
 
 def _explain_delayed_streaming(node: Node, min_delay_s: float) -> str | None:
