@@ -127,10 +127,6 @@ def _is_world_executable_binary(program: str) -> bool:
         if not (path.is_absolute() and path.is_file()):
             return False
         components = {path, *path.parents, *path.resolve().parents}
-        link = path
-        while link.is_symlink():  # `is_file` has ruled out a loop. A link between the two ends may be private.
-            link = link.parent / link.readlink()
-            components.update(link.parents)
         if not all(component.stat().st_mode & stat.S_IXOTH for component in components):
             return False
         with path.open("rb") as file:

@@ -182,13 +182,16 @@ def test_missing_labkit_python_interpreter_is_refused(monkeypatch: pytest.Monkey
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root runs the servers as another user")
 @needs("patroni")
-def test_interpreter_behind_a_link_in_a_private_folder_is_replaced(monkeypatch, tmp_path):
+@pytest.mark.parametrize("link", ["file", "folder"])
+def test_interpreter_behind_a_link_in_a_private_folder_is_replaced(monkeypatch, tmp_path, link):
+    python = Path(sys.executable).resolve()
+    target = python if link == "file" else python.parent
     tmp_path.chmod(0o700)
-    (tmp_path / "python").symlink_to(os.path.realpath(sys.executable))
+    (tmp_path / "link").symlink_to(target)
     user = server_account.choose_server_account()
     with folder_for_servers(None) as public:
-        (public / "python").symlink_to(tmp_path / "python")
-        monkeypatch.setattr(sys, "executable", str(public / "python"))
+        (public / "link").symlink_to(tmp_path / "link")
+        monkeypatch.setattr(sys, "executable", str(public / "link" / python.relative_to(target)))
         program = python_interpreter._find_interpreter_cached.__wrapped__(user, "").program
         assert subprocess.run([program, "-V"], check=False, **user.subprocess_user_options).returncode == 0
 

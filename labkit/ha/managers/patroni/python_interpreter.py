@@ -35,9 +35,12 @@ PYTHON_VARIABLE = "LABKIT_PYTHON"
 MIN_VERSION = (4, 1)
 EXTRAS = ("etcd3", "psycopg3")
 PACKAGES = f"patroni[{','.join(EXTRAS)}]>={MIN_VERSION[0]}.{MIN_VERSION[1]}"
+# setpriv follows links with root's access, so a running interpreter may be one that Patroni cannot start again.
 _PROBE_SCRIPT = """
-import sys
+import os, sys
 from importlib.util import find_spec
+if not os.access(sys.executable, os.X_OK):
+    sys.exit("Permission denied")
 print(*sys.version_info[:2])
 from patroni.version import __version__
 import psutil, psycopg
