@@ -13,7 +13,7 @@ from pathlib import Path
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import sql
+from labkit.clusters import disconnection
 from labkit.clusters.capabilities import SupportsNetworkFaults
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import get_embedded_server
@@ -140,5 +140,5 @@ def read_delays_ms(network: SupportsNetworkFaults | None) -> Mapping[str, float]
 
 def _is_streaming(node: Node) -> bool:
     with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2) as connection:
-        return sql.has_wal_receiver(connection)
+        return disconnection.has_connected_wal_receiver(connection)
     return False
