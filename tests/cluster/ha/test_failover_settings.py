@@ -82,6 +82,7 @@ def test_quorum_set_by_hand_loses_no_acknowledged_commit(own_cluster: Cluster) -
     for node in own_cluster.nodes:
         node.configure({"synchronous_standby_names": "ANY 1 (pg1, pg2, pg3)", "wal_writer_delay": "10s"})
     wait_until(lambda: set(pg1.sql("TABLE pg_stat_replication").sync_state) == {"quorum"}, 20, "the quorum")
+    pg1.sql("CHECKPOINT")  # Commits wait only after the checkpointer has seen the setting.
     pg1.sql("CREATE TABLE kept (id int)")
     pg1.sql("INSERT INTO kept VALUES (1)")
     pg1.kill()

@@ -231,6 +231,7 @@ def test_cancelled_commit_wait_is_detected_even_if_warnings_are_suppressed(
     primary.configure(
         {"client_min_messages": "error", "synchronous_commit": "on", "synchronous_standby_names": "absent"}
     )
+    primary.sql("CHECKPOINT")  # Commits wait only after the checkpointer has seen the setting.
     cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     with GeneratorPool() as generators, primary.session() as connection:
         clients = MultiHostClientSpec(1, balancer_conninfo=uri(primary))
