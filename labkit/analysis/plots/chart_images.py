@@ -107,14 +107,14 @@ def _draw_bars(chart: BarChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
 
 
 def _wrap_label(bar: Bar, width: int) -> str:
-    """Break a bar's label and value into lines. Its note, such as "(+73 %)", follows them on one line."""
+    """Break a bar's label and value into lines. Its note, such as "(+73 %)", moves to a new line if it must."""
     lines = textwrap.wrap(": ".join(filter(None, [bar.label, bar.text or format_number(bar.value)])), width)
     if bar.small:
         note = f"({bar.small})"
         if lines and len(f"{lines[-1]} {note}") <= width:
             lines[-1] += f" {note}"
         else:
-            lines.append(note)
+            lines += textwrap.wrap(note, width)
     return "\n".join(lines)
 
 
