@@ -770,7 +770,7 @@ def _check_running(nodes: Iterable[Node]) -> None:
 
 
 def _find_upstream_failures(upstreams: Mapping[Node, Node], roles: Mapping[str, Role | None]) -> dict[str, str]:
-    """Map the name of each replica that can never stream from its upstream to the reason, if that one responds."""
+    """Map each replica that can never stream from its upstream to the reason. Skip unresponsive upstreams."""
     reasons: dict[str, str] = {}
     for upstream in {upstream for upstream in upstreams.values() if roles[upstream.name]}:
         with contextlib.suppress(ClusterError):  # the upstream has failed meanwhile

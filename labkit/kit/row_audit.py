@@ -149,7 +149,7 @@ def audit(
     with node.session() as connection:
         if not _belongs_to_cluster(node, connection, target.system_identifier):
             raise BadInput(f"on: {node.name} does not belong to the cluster that {run.id} has written to")
-        # Read this once: a replica that connects later has not been waited for, so its missing rows are not lost.
+        # Read this once. The audit does not wait for a replica that connects later, so its missing rows prove no loss.
         wal_source = rows_in_transit.find_wal_source(node, connection)
         is_streaming = wal_source is not None
         lag_warning = rows_in_transit.wait_for_arrival(node, connection, wal_source)

@@ -25,7 +25,7 @@ AuditedRole = Literal[
     "original primary",  # the primary at the start of the load, and no other node responded as primary
     "streaming replica",  # it had caught up with a primary
     "lagging replica",
-    "disconnected replica",
+    "disconnected replica",  # it did not stream from a live primary when the audit began
     "old primary",
     "standalone node",
     "restored node",  # any node after `undo_failover`

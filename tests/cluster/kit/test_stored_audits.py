@@ -122,9 +122,9 @@ def test_a_replica_that_reconnects_after_its_rows_were_counted_shows_no_loss(mak
 def test_refused_connection_attempts_do_not_make_a_disconnected_replica_a_streaming_one(make_cluster):
     cluster = make_cluster(replicas=1)
     (replica,) = cluster.replicas()
-    replica.configure({"wal_retrieve_retry_interval": "1ms"})
     replica.disconnect()
     run = labkit.load_test(cluster, "insert", **BRIEF)
+    replica.configure({"wal_retrieve_retry_interval": "1ms"})
     for _ in range(20):
         assert not labkit.audit(run, on=replica).warnings
     assert all("are missing on the disconnected replica" in text for text in run.audits().text)

@@ -35,7 +35,8 @@ PYTHON_VARIABLE = "LABKIT_PYTHON"
 MIN_VERSION = (4, 1)
 EXTRAS = ("etcd3", "psycopg3")
 PACKAGES = f"patroni[{','.join(EXTRAS)}]>={MIN_VERSION[0]}.{MIN_VERSION[1]}"
-# setpriv follows links with root's access, so a running interpreter may be one that Patroni cannot start again.
+# setpriv resolves symbolic links as root, so the probe may run even if its user cannot execute sys.executable.
+# Patroni must execute it, to start its second process.
 _PROBE_SCRIPT = """
 import os, sys
 from importlib.util import find_spec
