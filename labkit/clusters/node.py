@@ -179,8 +179,11 @@ class Node:
 
         `params` fill the placeholders `%s` or `%(name)s`, as in psycopg. Without them, `query` may hold several
         statements. They run as one transaction, unless one of them cannot, such as ALTER SYSTEM; then they run one by
-        one, up to the first error. Every call is a new session, so a transaction that it leaves open is rolled back;
-        for a lasting session, use `connect()`.
+        one, up to the first error.
+
+        Every call is a new session; for a lasting one, use `connect()`. Raises BadInput, and runs nothing, if `query`
+        leaves a transaction open, only changes its session (as SET and CREATE TEMP TABLE do), or ends with the first
+        SET of a setting.
 
         `params` may hold NumPy integers, and `query` may be the output of `pg_dump -s`. Notices and warnings are
         printed to stderr. A `numeric` becomes an int or a float, integers with a NULL have the dtype `Int64`, and LSNs
@@ -210,9 +213,9 @@ class Node:
 
         If you interrupt the wait for a synchronous replica, the rows are already stored, and a warning says so.
 
-        Raises BadInput for an unknown column, an unclear date, a float that has lost digits (from 2**53, unless the
-        column is a float or JSON) or a value that cannot be sent, and ClusterError if the server rejects a value. The
-        message names the row and the column.
+        Raises BadInput for an unknown column, an index that holds text and names no column, an unclear date, a float
+        that has lost digits (from 2**53, unless the column is a float or JSON) or a value that cannot be sent, and
+        ClusterError if the server rejects a value. The message names the row and the column.
         """
         from labkit.clusters.bulk_insert import insert_frame  # imported late, because it loads pandas
 

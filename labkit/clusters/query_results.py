@@ -14,7 +14,8 @@ from psycopg.sql import Composable
 
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.full_text_frame import PLAN_COLUMN, FullTextFrame
-from labkit.clusters import query_text, query_values, tablespaces
+from labkit._internal.remedies import make_text_remedy
+from labkit.clusters import query_text, query_values, session_statements, tablespaces
 from labkit.clusters.lsn_column import LsnArray
 from labkit.clusters.query_text import Statement
 from labkit.clusters.sql import Connection
@@ -22,13 +23,10 @@ from labkit.errors import BadInput, ClusterError
 
 Params = Sequence[Any] | Mapping[str, Any] | None
 
-_ROLLED_BACK = """\
-WARNING:  the transaction was rolled back, because every call of sql() is a session of its own
-HINT:  End the SQL with COMMIT, or keep a session open:
-    session = node.connect()
-    session.execute("BEGIN")
-    session.execute("...")
-    session.execute("COMMIT")"""
+_KEEP_SESSION = make_text_remedy(
+    "every call of `sql()` is a new session, so put the statements that belong together into one call, or keep a "
+    "session open with `session = node.connect()`, and run each with `session.execute(…)`"
+)
 _LARGEST_EXACT_FLOAT = 2**53
 _LSN_OID = psycopg.postgres.types["pg_lsn"].oid
 _INT64 = range(-(2**63), 2**63)
@@ -55,6 +53,8 @@ def query_to_frame(
     statements = query_text.split_statements(text)
     if problems := query_text.find_unsupported_statements(statements, describe_psql):
         raise ClusterError("nothing was run: " + "\n  ".join(problems), node=node)
+    if problem := session_statements.find_need_for_session(text, statements):
+        raise BadInput(f"nothing was run: {problem}", remedy=_KEEP_SESSION)
     if connection.cursor_factory is tablespaces.TablespaceRefusingCursor:  # Refuse before the first statement runs.
         tablespaces.check_no_external_tablespace(text, node)
 
@@ -64,9 +64,10 @@ def query_to_frame(
         frame = _execute_separately(connection, statements, node)
     else:
         frame = _execute(connection, text, params, node)
+    # With standard_conforming_strings off, the server can divide the text differently from `split_statements`.
     if connection.info.transaction_status != TransactionStatus.IDLE:
         _execute(connection, "ROLLBACK", None, node)
-        _print_message(node, _ROLLED_BACK)
+        raise BadInput("the last transaction had no COMMIT, and was rolled back", remedy=_KEEP_SESSION)
     return frame
 
 

@@ -17,7 +17,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 import labkit
 from labkit.clusters.system import binaries
 from labkit.clusters.waiting import wait_until
-from labkit.errors import ClusterError
+from labkit.errors import BadInput, ClusterError
 
 pytestmark = pytest.mark.xdist_group("sql_like_psql")
 
@@ -111,13 +111,17 @@ CHANGES = [
     "CREATE VIEW a AS TABLE pets; CREATE VIEW b AS TABLE a; CREATE VIEW c AS TABLE a; DROP VIEW a CASCADE",
     "DO $$ BEGIN RAISE NOTICE 'copied %', 12; RAISE WARNING 'skipped' USING DETAIL = 'two', HINT = 'look'; END $$",
     "DO $$ BEGIN RAISE INFO 'again'; RAISE INFO 'again'; RAISE EXCEPTION 'stop'; END $$",
-    "BEGIN; DELETE FROM pets",
     "BEGIN; DELETE FROM pets; COMMIT",
     "BEGIN; DELETE FROM pets; ROLLBACK",
-    "START TRANSACTION; DELETE FROM pets WHERE id = 1; COMMIT AND CHAIN; DELETE FROM pets RETURNING id",
-    "DELETE FROM pets WHERE id = 1; BEGIN; DELETE FROM pets",
+    "START TRANSACTION; DELETE FROM pets WHERE id = 1; COMMIT AND CHAIN; DELETE FROM pets RETURNING id; ABORT",
+    "BEGIN; DELETE FROM pets; SET LOCAL synchronous_commit = off; COMMIT WORK AND NO CHAIN",
+    "SET enable_seqscan = off; DELETE FROM pets WHERE id = 1; SET enable_seqscan = on",
+    "SET ROLE labkit_app; SELECT current_user; RESET ROLE",
+    "CREATE TEMP TABLE gone AS SELECT 1 AS id; DELETE FROM pets USING gone WHERE pets.id = gone.id",
+    "PREPARE gone AS DELETE FROM pets; EXECUTE gone",
+    "BEGIN; PREPARE TRANSACTION 'disabled'",
     "BEGIN; DELETE FROM pets WHERE id = 1; SAVEPOINT s; DELETE FROM pets; ROLLBACK TO s; END",
-    "ROLLBACK",
+    "DELETE FROM pets; ROLLBACK",
     "DELETE FROM pets; SELECT 1 / 0",
     "DELETE FROM pets WHERE name <> 'a; VACUUM'; /* ; VACUUM /* ; */ */ SELECT $x$; VACUUM$x$ AS \"; VACUUM\", 1 / 0",
     "DELETE FROM pets; DO $$ BEGIN RAISE NOTICE 'no commit;'; -- commit;\nEND $$; SELECT 1 / 0",
@@ -131,7 +135,7 @@ SCRIPTS = [  # `psql -c` fails on these too, so they are compared with `psql -v 
     "DELETE FROM pets WHERE id = 1;\n/* tidy */ vacuum ANALYZE pets;\nSELECT count(*) FROM pets",
     "DELETE FROM pets WHERE id = 1; VACUUM pets; SELECT 1 / 0; DELETE FROM pets",
     "CREATE INDEX CONCURRENTLY names ON pets (name); REINDEX INDEX CONCURRENTLY names; DROP INDEX CONCURRENTLY names",
-    "DROP DATABASE IF EXISTS missing; DISCARD ALL; BEGIN; DELETE FROM pets",
+    "DROP DATABASE IF EXISTS missing; DISCARD ALL; BEGIN; DELETE FROM pets; ROLLBACK",
     "CREATE FUNCTION one() RETURNS int LANGUAGE sql BEGIN ATOMIC SELECT 0; SELECT 1; END; VACUUM pets; SELECT one()",
     "CREATE TABLE t (); DO $$ BEGIN DELETE FROM pets; COMMIT; END $$",
     "CREATE TABLE t (); SELECT slot_name FROM pg_create_logical_replication_slot('own_slot', 'pgoutput')",
@@ -213,10 +217,62 @@ def test_sql_agrees_with_psql(own, observer, capsys, text):
                 assert agrees(value, row[position], observer), (value, row[position])
 
     assert observer.execute(SIDE_EFFECTS).fetchone() == expected_effects
-    printed, _, advice = capsys.readouterr().err.replace("pg1: ", "").partition("WARNING:  the transaction was rolled")
-    assert printed == notices
-    leaves_transaction_open = re.search(r"(BEGIN|CHAIN); DELETE FROM pets( RETURNING id)?$", text) is not None
-    assert ("node.connect()" in advice) == leaves_transaction_open
+    assert capsys.readouterr().err.replace("pg1: ", "") == notices
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "BEGIN",
+        "start transaction isolation level serializable; -- COMMIT",
+        "DELETE FROM pets WHERE id = 1; COMMIT; BEGIN; DELETE FROM pets",
+        "BEGIN; DELETE FROM pets; COMMIT AND CHAIN",
+        "BEGIN; SAVEPOINT s; DELETE FROM pets; ROLLBACK TO s",
+        "DELETE FROM pets; VACUUM pets; BEGIN",
+        "ROLLBACK",
+        "COMMIT;",
+        "SET search_path = scratch",
+        "/* careful */ SET ROLE labkit_app; SET default_transaction_read_only = on;",
+        "BEGIN; SET LOCAL work_mem = '8MB'; COMMIT",
+        "RESET ALL",
+        "SELECT pg_catalog.set_config('search_path', 'scratch', false)",
+        "SELECT pg_advisory_lock(1)",
+        "CREATE TEMPORARY TABLE pets (LIKE pets)",
+        "PREPARE gone AS DELETE FROM pets",
+        "LISTEN news",
+        "CREATE TABLE scratch (); SET search_path = scratch",
+    ],
+)
+def test_sql_that_is_meant_for_a_later_call_is_refused_and_changes_nothing(own, observer, text):
+    reset(observer)
+    before = observer.execute(SIDE_EFFECTS).fetchone()
+    with pytest.raises(BadInput, match=r"node\.connect\(\)"):
+        own.primary().sql(text)
+    assert observer.execute(SIDE_EFFECTS).fetchone() == before
+
+
+def test_open_transaction_that_only_the_server_sees_is_rolled_back_and_refused(own, observer):
+    reset(observer)
+    observer.execute("ALTER ROLE labkit_admin SET standard_conforming_strings = off")
+    try:
+        with pytest.raises(BadInput, match="rolled back"):
+            own.primary().sql(r"SELECT '\''; BEGIN; DELETE FROM pets")
+    finally:
+        observer.execute("ALTER ROLE labkit_admin RESET standard_conforming_strings")
+    assert observer.execute("SELECT count(*) FROM pets").fetchone() == (3,)
+
+
+def test_advised_session_rolls_back_a_delete(own, observer):
+    reset(observer)
+    with pytest.raises(BadInput) as error:
+        own.primary().sql("BEGIN")
+    _, open_session, execute = re.findall(r"`(.+?)`", str(error.value))
+    variables = {"node": own.primary()}
+    exec(open_session, variables)
+    with variables["session"]:
+        for statement in ("BEGIN", "DELETE FROM pets", "ROLLBACK"):
+            exec(execute.replace("…", repr(statement)), variables)
+    assert observer.execute("SELECT count(*) FROM pets").fetchone() == (3,)
 
 
 def test_lsns_sort_and_subtract_as_in_postgresql(own):

@@ -100,6 +100,12 @@ def test_schema_dump_is_restored(own, suffix):
     assert node.sql("SELECT current_schema").iloc[0, 0] == "public"
 
 
+def test_dump_without_objects_is_restored(own):
+    dump = own.primary().run("pg_dump", "-s", "-d", own.primary().conninfo(dbname="template1"))
+    assert "CREATE" not in dump
+    assert own.primary().sql(dump).columns.tolist() == ["set_config"]
+
+
 def test_lsns_accumulate(own):
     lsns = own.primary().sql("SELECT unnest('{0/F,NULL,0/10,0/2}'::pg_lsn[]) AS lsn").lsn
     assert lsns.cummax().tolist() == ["0/F", None, "0/10", "0/10"]
