@@ -53,6 +53,10 @@ _VARHDRSZ = 4  # the type modifier of char(n) and varchar(n) is n + VARHDRSZ
 _UUID_LENGTH = 36  # with hyphens
 # "COPY users, line 3, column age: ...", in the language of lc_messages.
 _COPY_CONTEXT = re.compile(r"^COPY .+?, \w+ (\d+)(?:, \w+ (.+?) ?:)?", re.MULTILINE)
+_KEEP_INDEX_TEXT = make_text_remedy(
+    "if the rows of a CSV file end with a comma, add `index_col=False` to the arguments of read_csv. Otherwise name "
+    'the index after its column, as in `rows.rename_axis("name")`, or discard it with `rows.reset_index(drop=True)`'
+)
 
 
 class _Locator(Protocol):
@@ -201,6 +205,17 @@ def _include_index(rows: pd.DataFrame, names: Collection[str]) -> pd.DataFrame:
     return rows.reset_index(levels).set_axis(rows.index) if levels else rows
 
 
+def _find_unmatched_index_text(rows: pd.DataFrame, names: Collection[str]) -> str | None:
+    """Return the first text in a level of the index that names no column, and that COPY would thus leave out."""
+    for position, level_name in enumerate(rows.index.names):
+        level = rows.index.get_level_values(position)
+        if level.dtype.kind in "OU" and _find_column(level_name, names) is None:
+            for label in level:
+                if isinstance(label, str):
+                    return label
+    return None
+
+
 def _match_columns(rows: pd.DataFrame, names: Collection[str], table: str) -> pd.DataFrame:
     """Return `rows` with the table's column names. Raises BadInput."""
     rows = _include_index(rows, names)
@@ -213,9 +228,13 @@ def _match_columns(rows: pd.DataFrame, names: Collection[str], table: str) -> pd
             problems.append(f"unknown columns {', '.join(headers)}")
         elif len(headers) > 1:
             problems.append(f"several columns for {name} ({', '.join(headers)})")
+    remedies = _suggest_separator(rows)
+    if (label := _find_unmatched_index_text(rows, names)) is not None:
+        problems.append(f"text such as {label!r:.60} in an index that names no column")
+        remedies = remedies or [_KEEP_INDEX_TEXT]
     if problems:
         problem = f"rows: the DataFrame has {' and '.join(problems)}; {table} has {', '.join(names)}"
-        raise BadInput(problem, remedy=_suggest_separator(rows))
+        raise BadInput(problem, remedy=remedies)
     renamed = rows.copy(deep=False)
     renamed.columns = pd.Index([_find_column(header, names) for header in rows.columns])
     return renamed
@@ -230,7 +249,7 @@ def _suggest_separator(rows: pd.DataFrame) -> list[Remedy]:
     arguments = f"sep={json.dumps(separator)}"
     if header.startswith("sep="):  # Excel's line above the header
         arguments += ", skiprows=1"
-    return [make_text_remedy(f"read the file with `pd.read_csv(file, {arguments})`")]
+    return [make_text_remedy(f"add `{arguments}` to the arguments of read_csv")]
 
 
 def _encode_date_columns(

@@ -535,9 +535,34 @@ def test_advice_for_another_separator_loads_the_file(node, text):
     node.sql("DROP TABLE IF EXISTS members; CREATE TABLE members (id int, name text)")
     with pytest.raises(BadInput) as error:
         node.insert("members", pd.read_csv(io.StringIO(text)))
-    (call,) = list_advice(error)
-    node.insert("members", eval(call, {"pd": pd, "file": io.StringIO(text)}))
+    (arguments,) = list_advice(error)
+    node.insert("members", eval(f"pd.read_csv(file, {arguments})", {"pd": pd, "file": io.StringIO(text)}))
     assert node.sql("TABLE members").to_numpy().tolist() == [[1, "Ann"]]
+
+
+def test_text_in_an_index_that_names_no_column_is_refused(node):
+    node.sql("DROP TABLE IF EXISTS members; CREATE TABLE members (name text, city text)")
+    text = "name,city\nAnn,Oslo,\n"
+    rows = pd.DataFrame({"city": ["Oslo"]}, index=["Ann"])
+    categories = rows.set_axis(rows.index.astype("category"))
+    levels = pd.concat({"Ann": rows.reset_index(drop=True)})
+    for frame in (pd.read_csv(io.StringIO(text)), rows, rows.rename_axis("nmae"), categories, levels):
+        with pytest.raises(BadInput, match="'Ann' in an index") as error:
+            node.insert("members", frame)
+    assert node.sql("TABLE members").empty
+
+    arguments, rename, discard = list_advice(error)
+    for call in (f"pd.read_csv(file, {arguments})", rename, discard):
+        node.insert("members", eval(call, {"pd": pd, "file": io.StringIO(text), "rows": rows}))
+    assert node.sql("TABLE members").fillna("").to_numpy().tolist() == [["Ann", "Oslo"], ["Ann", "Oslo"], ["", "Oslo"]]
+
+
+def test_index_of_row_numbers_or_of_a_column_is_left_out(node):
+    node.sql("DROP TABLE IF EXISTS members; CREATE TABLE members (name text)")
+    rows = pd.DataFrame({"name": ["Ann", "Bob"]})
+    node.insert("members", rows[rows.name == "Bob"])
+    node.insert("members", rows.set_index("name", drop=False))
+    assert node.sql("TABLE members").name.tolist() == ["Bob", "Ann", "Bob"]
 
 
 @pytest.mark.parametrize(
