@@ -70,8 +70,8 @@ def read_examples(page: Path) -> list[str]:
     if page.name == "README.md":
         tested_elsewhere.append(read_readme_stack_program())
     blocks = manual_pages.read_code_blocks(page)
-    if page.name == "homework.md":  # test_own_stack_programs.py loads the CSV file
-        tested_elsewhere += [code for _, code in blocks if "people.csv" in code]
+    if page.name == "homework.md":  # test_people_csv.py loads the CSV files
+        tested_elsewhere += [code for _, code in blocks if "read_csv" in code]
     if page.name == "papermill.md":  # test_lab_jobs.py runs the sweep and its chart
         tested_elsewhere += [code for _, code in blocks if "sns.lineplot" in code]
     return [code for language, code in blocks if language == "python" and code not in tested_elsewhere]
