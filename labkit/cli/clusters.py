@@ -32,8 +32,7 @@ from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
 from labkit.clusters.providers import PROVIDERS, get_provider, server_exits
 from labkit.clusters.providers.attach.provider import AttachedCluster
-from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.clusters.providers.interface import ClusterSpec, ClusterWasMoved
+from labkit.clusters.providers.interface import ClusterWasMoved
 from labkit.clusters.providers.provider_metadata import DOCKER, EMBEDDED, PROVIDER_DECLARATIONS, ProviderMetadata
 from labkit.clusters.reservation import (
     find_killed_run_of_cluster,
@@ -88,7 +87,7 @@ def reserve_existing_cluster(name: str, provider_name: str) -> Iterator[Cluster]
 
 @click.command("up")
 @cluster_name_option
-@click.option("--replicas", type=int, help="Number of replicas.  [default: the current number, at least 2]")
+@click.option("--replicas", type=int, help="Number of replicas.  [default: the current number; 2 in a new cluster]")
 @click.option("--base-port", default=0, show_default=True, help="Port of the first node; 0 picks free ports.")
 @click.option("--set", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a PostgreSQL setting on every node.")
 @click.option("--clear-settings", is_flag=True, help="Remove the settings of an earlier --set.")
@@ -115,9 +114,10 @@ def up_command(
     provider_name: str,
     as_json: bool,
 ) -> None:
-    """Start a cluster. If it is already running, start or add any missing nodes.
+    """Start a cluster, or the stopped nodes of a running one.
 
-    An existing cluster keeps its settings. --set replaces all of them, and --clear-settings removes them.
+    An existing cluster keeps its nodes, unless --replicas asks for more. It also keeps its settings: --set replaces all
+    of them, and --clear-settings removes them.
 
     A cluster with an HA manager, such as Patroni, is started by that manager, with its previous timeouts.
 
@@ -129,14 +129,6 @@ def up_command(
         # Fail if an experiment is using the cluster, because `up` would undo its injected faults.
         with reserve_cluster(EMBEDDED.name, name):
             pass
-    if replicas is None:
-        replicas = ClusterSpec(name).replicas
-        with contextlib.suppress(ClusterError):  # `up_down.up` below raises the same error again
-            up_down.relocate_if_moved(name, provider_name)
-            existing = up_down.find_cluster(name, provider=provider_name)
-            if existing:
-                current_replicas = sum(not _was_added(node) for node in existing.nodes) - 1
-                replicas = current_replicas if isinstance(existing, ManagedCluster) else max(replicas, current_replicas)
     cluster = up_down.up(
         name,
         replicas,
@@ -386,10 +378,6 @@ def _add_topology(cluster: Cluster, nodes: Sequence[dict[str, Any]]) -> None:
             upstream = slots[node.name][0][0] if node.name in slots else upstream
             status["role"] = status["role"] and kind
         status.update(kind=kind, upstream=upstream and upstream.name, apply_delay_s=delay_s)
-
-
-def _was_added(node: Node) -> bool:
-    return isinstance(node.control, EmbeddedServer) and node.control.state.added
 
 
 def _has_running_node(cluster: Cluster) -> bool:

@@ -81,7 +81,7 @@ def stop_replicas_command(name: str, provider_name: str) -> None:
 def remove_replicas_command(purge: bool, name: str, provider_name: str) -> None:
     """Remove every node but the primary.
 
-    Their data and their slots are deleted. `labkit up` makes new replicas.
+    Their data and their slots are deleted. `labkit up --replicas N` makes new replicas.
     """
     rebuilder = _require_provider_with_rebuild(provider_name)
     with reserve_existing_cluster(name, provider_name) as cluster:

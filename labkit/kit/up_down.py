@@ -38,7 +38,7 @@ from labkit.ha.managers.manager_record import ManagerRecord
 
 def up(
     name: str = "lab",
-    replicas: int = 2,
+    replicas: int | None = None,
     *,
     provider: str = EMBEDDED.name,
     base_port: int = 0,
@@ -54,6 +54,9 @@ def up(
     """Start a cluster of one primary `pg1` and its replicas `pg2` …, or return it if it is already running.
 
         cluster = labkit.up("mine", replicas=2)
+
+    Without `replicas`, an existing cluster keeps its nodes, and a new one gets two replicas. A higher number adds
+    replicas, and a lower one is refused.
 
     In an existing cluster, stopped nodes are started, and network delays and partitions are removed. The servers run
     until `labkit.down`, even after this process exits. `provider` is embedded (processes on this machine), docker
@@ -81,8 +84,18 @@ def up(
     """
     cluster_provider, manager_record = providers.get_provider(provider), None
     node_memory = _check_node_memory(node_memory, provider)
+    requested = ClusterSpec(
+        name,
+        ClusterSpec.replicas if replicas is None else replicas,
+        base_port,
+        settings,
+        makes_tables,
+        seeds,
+        node_memory,
+        keeps_nodes=replicas is None,
+    )
     if cluster_provider.declaration.owns_servers:
-        startup_checks.check_spec(ClusterSpec(name, replicas, base_port, settings))
+        startup_checks.check_spec(requested)
         private_folders.create_private_folder(cluster_provider.declaration.root())
         cancel_teardown(cluster_provider.declaration.name, name)
         claim_lab_cluster(cluster_provider.declaration.name, name)
@@ -97,9 +110,7 @@ def up(
             if value is not None
         ]:
             raise BadInput(problems, remedy=make_text_remedy("specify one with `manager`"))
-        cluster = cluster_provider.up(
-            ClusterSpec(name, replicas, base_port, settings, makes_tables, seeds, node_memory)
-        )
+        cluster = cluster_provider.up(requested)
         mark_as_user_owned(cluster.provider, name)
         if cluster_provider.declaration.owns_servers:
             app_privileges.upgrade_older_cluster(cluster)
@@ -127,7 +138,7 @@ def up(
                 make_text_remedy("choose another name"),
             ],
         )
-    spec = _build_current_cluster_spec(name, manager_record, cluster_state)
+    spec = _build_current_cluster_spec(requested, manager_record, cluster_state)
     if preset is not None:
         spec = replace(spec, preset=preset, timings={})
     if timings is not None:
@@ -144,7 +155,7 @@ def up(
     reservation = contextlib.nullcontext() if manager_record else reserve_cluster(EMBEDDED.name, name)
     with reservation, local_ports.hold_chosen_ports():
         mark_as_user_owned(EMBEDDED.name, name)
-        return chosen_manager.up(replace(spec, replicas=unwrap_numpy(replicas)))
+        return chosen_manager.up(spec)
 
 
 def _check_node_memory(node_memory: object, provider: str) -> str | None:
@@ -162,10 +173,15 @@ def relocate_if_moved(name: str, provider: str) -> None:
 
 
 def _build_current_cluster_spec(
-    name: str, manager_record: ManagerRecord | None, cluster_state: ClusterState | None
+    requested: ClusterSpec, manager_record: ManagerRecord | None, cluster_state: ClusterState | None
 ) -> ManagedClusterSpec:
-    """Return the current specification of a cluster, with the default preset if it has no manager."""
-    spec = ManagedClusterSpec(name, settings=cluster_state.settings if cluster_state else {}, preset=DEFAULT_PRESET)
+    """Return a cluster's current specification, but with the requested number of replicas."""
+    spec = ManagedClusterSpec(requested.name, requested.replicas, preset=DEFAULT_PRESET)
+    if cluster_state:
+        nodes = [node.name for node in cluster_state.nodes if node.ready]
+        spec = replace(
+            spec, replicas=requested.adapt_to_existing_nodes(nodes).replicas, settings=cluster_state.settings
+        )
     if manager_record is None:
         return spec
     return replace(

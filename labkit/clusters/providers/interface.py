@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from labkit._internal.numpy_values import unwrap_numpy, unwrap_numpy_fields
@@ -31,6 +31,8 @@ class ClusterSpec:
             means that it may do so later, unless the database has a `users` table of its own.
         node_memory: the memory limit of each container of the provider docker. It overrides LABKIT_NODE_MEMORY. None
             keeps the limit of an existing cluster, and "" removes it.
+        keeps_nodes: whether an existing cluster keeps its nodes, so that `replicas` applies only to a new one.
+        kept_nodes: the names of those nodes, from `adapt_to_existing_nodes`.
     """
 
     name: str = "lab"
@@ -40,6 +42,8 @@ class ClusterSpec:
     makes_tables: bool = True
     seeds: bool | None = True
     node_memory: str | None = None
+    keeps_nodes: bool = False
+    kept_nodes: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         unwrap_numpy_fields(self, "replicas", "base_port")
@@ -48,8 +52,14 @@ class ClusterSpec:
 
     @property
     def node_names(self) -> list[str]:
-        """The names of the nodes: pg1 is the initial primary, and pg2 onwards are its replicas."""
-        return [f"pg{i + 1}" for i in range(self.replicas + 1)]
+        """The names of the nodes. In a new cluster, pg1 is the primary, and pg2 onwards are its replicas."""
+        return list(self.kept_nodes) or [f"pg{i + 1}" for i in range(self.replicas + 1)]
+
+    def adapt_to_existing_nodes(self, names: Sequence[str]) -> ClusterSpec:
+        """Return the specification for a cluster that has the nodes `names`, which need not begin with pg1."""
+        if self.keeps_nodes and names:
+            return replace(self, replicas=len(names) - 1, kept_nodes=tuple(names))
+        return self
 
 
 class Provider(Protocol):

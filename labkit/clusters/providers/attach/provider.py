@@ -88,6 +88,7 @@ class AttachProvider:
     def up(self, spec: ClusterSpec) -> Cluster:
         """Connect to every server, and check roles and privileges. Raises BadInput with all problems found."""
         cluster, facts = self._inspect_servers(spec.name)
+        spec = spec.adapt_to_existing_nodes([node.name for node in cluster.nodes])
         problems = list(cluster.problems)
         if spec.settings:
             problems.append(f"settings: {', '.join(spec.settings)} cannot be set on servers that labkit does not own")

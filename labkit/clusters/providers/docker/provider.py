@@ -45,9 +45,9 @@ _SHARED_BUFFERS_QUERY = "SELECT size, pg_size_bytes(size) FROM current_setting('
 _WORKING_FOLDER_LABEL = "com.docker.compose.project.working_dir"
 
 
-def read_image_name() -> str:
+def read_image_name(default: str = DEFAULT_IMAGE) -> str:
     """Return the name of the servers' image."""
-    return os.environ.get(IMAGE_VARIABLE) or DEFAULT_IMAGE
+    return os.environ.get(IMAGE_VARIABLE) or default
 
 
 class DockerProvider:
@@ -61,23 +61,25 @@ class DockerProvider:
         """Create the cluster, or start an existing one and add its missing nodes; idempotent.
 
         The image and limits come from LABKIT_PG_IMAGE, LABKIT_NODE_CPUS and LABKIT_NODE_MEMORY; changing them recreates
-        the containers with the same data. Raises BadInput, ProviderUnavailable or ClusterError. On failure, a cluster
-        that this call created is removed. In an existing cluster, the servers that were running keep running.
+        the containers with the same data. Without LABKIT_PG_IMAGE, they keep their image.
+
+        Raises BadInput, ProviderUnavailable or ClusterError. On failure, a cluster that this call created is removed.
+        In an existing cluster, the servers that were running keep running.
         """
         startup_checks.check_spec(spec)
         engine = Engine()
         compose = compose_cli.find_compose_command()
         container_limits.check_container_limits(os.environ, engine.read_capacity(), spec.node_memory or "")
         with startup_checks.guard_startup(DOCKER.root(), spec.name, self.lock_deadline_s):
-            existing = engine.containers(spec.name)
-            is_new = not existing and not engine.list_volumes(spec.name)
+            existing, volumes = engine.containers(spec.name), engine.list_volumes(spec.name)
+            is_new = not existing and not volumes
+            # After `docker compose down`, only its volume is left of a node.
+            spec = spec.adapt_to_existing_nodes(sorted({*existing, *_list_nodes_of_volumes(spec.name, volumes)}))
             shrink = Remedy("clean", "removes the replicas", purge=True, name=spec.name, provider="docker")
             startup_checks.check_replica_count(spec, len(existing), shrink)
             ports = _assign_ports(engine, spec, existing)
-            engine.ensure_image(image := read_image_name())
-            if image not in (DEFAULT_IMAGE, *(container.attrs["Config"]["Image"] for container in existing.values())):
-                engine.check_server_image(image)
             environment = self._build_compose_environment(spec.name, ports)
+            environment[IMAGE_VARIABLE] = _ensure_server_image(engine, existing)
             environment[health_interval.VARIABLE] = health_interval.choose_interval(existing.values())
             if foreign := cluster_files.find_foreign_password_file(spec.name, existing.values()):
                 environment["LABKIT_PASSWORDS"] = str(foreign)  # so that a copied folder does not take the cluster over
@@ -234,12 +236,28 @@ class DockerProvider:
         }
 
 
+def _list_nodes_of_volumes(cluster: str, volumes: Sequence[str]) -> list[str]:
+    """Return the nodes whose data is in `volumes`, such as pg2 for labkit-lab_pg2."""
+    prefix = f"labkit-{cluster}_"
+    return [volume.removeprefix(prefix) for volume in volumes if volume.startswith(f"{prefix}pg")]
+
+
+def _ensure_server_image(engine: Engine, containers: Mapping[str, Container]) -> str:
+    """Return the image for a cluster that has `containers`, and pull it if necessary. Raises ProviderUnavailable."""
+    in_use = [str(container.attrs["Config"]["Image"]) for container in containers.values()]
+    image = read_image_name(in_use[0] if in_use else DEFAULT_IMAGE)
+    engine.ensure_image(image)
+    if image not in (DEFAULT_IMAGE, *in_use):
+        engine.check_server_image(image)
+    return image
+
+
 def _create_containers(
     engine: Engine, spec: ClusterSpec, compose: Sequence[str], environment: Mapping[str, str]
 ) -> None:
     command = list(compose)
     if own_container.find_own_container(engine):
-        text = file_volumes.copy_files_to_volumes(engine, compose, environment, read_image_name())
+        text = file_volumes.copy_files_to_volumes(engine, compose, environment, environment[IMAGE_VARIABLE])
         file = cluster_files.password_file_path(spec.name).with_name("compose.json")
         files.write_atomically(file, text, mode=0o600, durable=False)
         command[command.index("--file") + 1] = str(file)
