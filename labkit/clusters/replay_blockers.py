@@ -162,6 +162,12 @@ def explain_replay_pause(
     return ClusterError(reason, node=node, remedy=remedy)
 
 
+def is_replay_blocked(connection: sql.Connection) -> bool:
+    """Return whether WAL replay is paused, or waits for recovery_min_apply_delay or for a recovery conflict."""
+    row = connection.execute(_STARTUP_WAIT_QUERY).fetchone()
+    return row is not None and row[0] in ("RecoveryPause", "RecoveryApplyDelay", *_CONFLICT_KINDS)
+
+
 def explain_observed_conflict(connection: sql.Connection, node: str) -> ClusterError | None:
     """Return (not raise) an error that names the holders of the lock which blocks replay, or else the kind of conflict.
 

@@ -167,4 +167,5 @@ ControlFactory = Callable[[], AbstractContextManager[ClusterControl]]
 def create_unmanaged_cluster() -> Iterator[ClusterControl]:
     """Create a temporary cluster without an HA manager. Raises the same errors as `labkit.cluster()`."""
     with factory.cluster(2, settings=SERVER_SETTINGS) as cluster:
-        yield UnmanagedClusterControl(cluster, cluster._relays)
+        # Reroute at once, so that the first fault is immediate and interrupts no other replica's stream.
+        yield UnmanagedClusterControl(cluster, cluster._relayed_network.reroute())

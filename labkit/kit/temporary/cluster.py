@@ -20,11 +20,11 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import DATABASE, ROLE_NAMES, Node, User, explain_why_not_following_primary
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import node_removal, state
-from labkit.clusters.providers.embedded.network import check_is_member
+from labkit.clusters.providers.embedded.network import PermanentRelays
 from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
-from labkit.clusters.relays.relay import RelayRoute, TrafficRules
+from labkit.clusters.relays.relay import RelayRoute
 from labkit.clusters.stall_diagnosis import GRACE_PERIOD_S
 from labkit.clusters.system import local_ports, processes, server_account
 from labkit.clusters.url import Url
@@ -41,20 +41,22 @@ HBA_ANY_ROLE = "host all all samehost scram-sha-256\n"
 
 @dataclass(frozen=True)
 class _SavedNodes:
-    """The nodes of a snapshot, those of them that were running, and the routes of their TCP relays."""
+    """The nodes of a snapshot, those that were running, their relays' routes, and whether replication used them."""
 
     nodes: Sequence[Node]
     running: Sequence[Node]
     routes: Sequence[RelayRoute]
+    was_rerouted: bool
 
 
 class TemporaryNode(Node):
-    """A node of a temporary cluster, made from `node`. Other nodes reach it through the TCP relay at `_peer`."""
+    """A node of a temporary cluster, made from `node`. Its URLs point at the TCP relay at `url_address`."""
 
-    def __init__(self, node: Node, peer: tuple[str, int]) -> None:
+    def __init__(self, node: Node, url_address: tuple[str, int]) -> None:
         super().__init__(
-            node.name, node.host, node.port, node.control, node._passwords, node._options, peer, node._passfile
+            node.name, node.host, node.port, node.control, node._passwords, node._options, passfile=node._passfile
         )
+        self._relay, self._socket, self._url_address = node._relay, node._socket, url_address
 
     def url_for(self, user: User) -> Url:
         """Return the node's URL, which points at labkit's TCP relay in front of the server.
@@ -62,7 +64,7 @@ class TemporaryNode(Node):
         The server's own port would be unsafe: while the server is down, another user could listen there and collect
         passwords. The relay keeps its port all the time.
         """
-        host, port = self._peer
+        host, port = self._url_address
         return Url.from_libpq_keywords(conninfo_to_dict(super().url_for(user)) | {"host": host, "port": port})
 
     def _inject(self, fault: str) -> None:
@@ -101,17 +103,11 @@ class TemporaryCluster(Cluster):
         self._saved_nodes: WeakKeyDictionary[FolderSnapshot, _SavedNodes] = WeakKeyDictionary()
         self._snapshots = SnapshotStore(folder / "snapshots", trash)
         nodes: list[Node] = [TemporaryNode(node, self._links.peer_address(node.name)) for node in made.nodes]
-        super().__init__(
-            made.name, made.provider, nodes, binaries=made.binaries, version=made.version, network=self._links
-        )
+        self._relayed_network = network = PermanentRelays(self._links, nodes)
+        super().__init__(made.name, made.provider, nodes, binaries=made.binaries, version=made.version, network=network)
 
     def __repr__(self) -> str:
         return f"TemporaryCluster({self.name!r}, {self.nodes!r})"
-
-    @property
-    def _relays(self) -> control.Relays:
-        """Return the TCP relays that carry the traffic between the nodes."""
-        return self._links
 
     @property
     def url(self) -> Url:
@@ -158,14 +154,6 @@ class TemporaryCluster(Cluster):
                 give_database_to_app(super().add_node(name, initdb=True))
             return node
 
-    def delay(self, node: Node | str, delay_ms: float) -> None:
-        check_is_member(self.nodes, self.node(node).name)
-        super().delay(node, delay_ms)
-
-    def partition(self, node: Node | str) -> None:
-        check_is_member(self.nodes, self.node(node).name)
-        super().partition(node)
-
     # --- snapshot and reset ---------------------------------------------------------------------------------------
 
     def snapshot(self) -> None:
@@ -188,14 +176,17 @@ class TemporaryCluster(Cluster):
         running = [node for node in self.nodes if node.control.running()]
         try:
             snapshot = _snapshot_servers(self, self._snapshots, self._folder / state.SHARED_DIRECTORIES)
-            self._saved_nodes[snapshot] = _SavedNodes(list(self.nodes), running, self._links.routes)
+            self._saved_nodes[snapshot] = _SavedNodes(
+                list(self.nodes), running, self._links.routes, self._relayed_network.is_rerouted
+            )
         finally:
             _start_servers(self, running)
 
     def reset(self) -> None:
         """Restore the cluster to the last `snapshot`, from any state. URLs stay valid, but connections are closed.
 
-        Nodes and directories that were added since are removed, and removed nodes come back.
+        Nodes and directories that were added since are removed, and removed nodes come back. Delays and partitions end,
+        and replicas stream directly again.
         """
         if (snapshot := self._snapshots.last) is None:
             raise ClusterError(
@@ -208,9 +199,10 @@ class TemporaryCluster(Cluster):
             for node in self.nodes:
                 progress_journal.remove_rejoin_state(self, node.name)
             _restore_node_list(self, saved.nodes)
-            self._links.set_routes(saved.routes, TrafficRules())
             with _translate_disk_errors("restored"), self._trash.create_trash_subfolder() as discarded:
                 snapshot.restore(discarded)
+                self._relayed_network.restore(saved.routes, was_rerouted=saved.was_rerouted)
+                self._protect_replication_password()
                 _start_servers(self, saved.running)
         self.lost_commits = self.unreplicated_commits = 0
 
@@ -220,6 +212,16 @@ class TemporaryCluster(Cluster):
         """Build an error's hint that suggests a Python call, because the CLI refuses to act on a test's cluster."""
         call = _PYTHON_CALLS.get(verb, "cluster.reset()").format(node=repr(arguments.get("node")))
         return make_text_remedy(f"`{call}` {effect}".strip())
+
+    def _protect_replication_password(self) -> None:
+        """Reroute replication if a direct stream could give its password to a program on a dead server's port.
+
+        A replica avoids that with require_auth or, before PostgreSQL 16, with its upstream's Unix socket. A server has
+        no socket if its path would be too long.
+        """
+        has_require_auth = int(self.version.split(".")[0]) >= 16
+        if not has_require_auth and not all(node._socket for node in self._member_nodes):
+            self._relayed_network.reroute()
 
     def _build_primary_url(self, user: User) -> Url:
         return Url.from_libpq_keywords(

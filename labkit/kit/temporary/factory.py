@@ -62,14 +62,12 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str | float] | None = N
 
 
 def _prepare_for_application(created: TemporaryCluster) -> None:
-    """Make the `app` role own its database, let every role log in, and route replication through the TCP relays."""
-    primary, *replicas = created.nodes
+    """Make the `app` role own its database, and let every role log in."""
     for node in created.nodes:
         get_embedded_server(node).add_hba_lines(HBA_ANY_ROLE)
         node.reload()
-    for node in replicas:
-        node.repoint(primary)
-    give_database_to_app(primary)
+    created._protect_replication_password()
+    give_database_to_app(created.nodes[0])
     created.wait_for_catchup()
 
 
