@@ -182,7 +182,7 @@ sample: install-dev
 # If other programs disturb lab 1's measurement, papermill fails and the committed report stays.
 example-report: install
 	mkdir -p build
-	$(PAPERMILL) notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb -p provider docker -p turns_s 8 -p fail_if disturbed
+	$(PAPERMILL) notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb -p provider docker -p hit_ratio 0 -p turns_s 8 -p fail_if disturbed
 	$(PAPERMILL) notebooks/labs/2_quorum_and_failover.ipynb build/lab2.ipynb -p provider docker -p fail_if invalid
 	rm -rf docs/example_report
 	$(BIN)/labkit hand-in build/lab1.ipynb build/lab2.ipynb -o docs/example_report/README.md

@@ -86,7 +86,7 @@ WAIT_FOR_LSN = {
 _NO_POLLING_PAUSE = {"sessions": "2", "poll_s": "0", "policies": "primary-only,token-wait,wait-for-lsn"}
 STEPS = (
     Step("read-scaling", 8, "read-scaling", "original", _READ_SCALING),
-    Step("report", 2, "read-scaling", "report"),
+    Step("report", 2, "read-scaling", "report", {"hit_ratio": "0"}),
     Step("scans", 2, module="benchmarks.scans"),
     Step("service", 4, "service", "original_service", _SERVICE),
     Step("kills", 10, "durability-matrix", changes=_KILLS),

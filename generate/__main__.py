@@ -8,12 +8,14 @@ from pathlib import Path
 import click
 
 from generate import code_regions, declarations, doc_pages, notebooks
+from generate.recorded_options import render_option_roles
 from generate.regions import fill_regions
 from generate.released_cells import render_released_cells
 from generate.sample_rows import render_sample_rows
 from labkit._internal import paths
 from labkit.cli.sample_rows import ROWS_FILE
 from labkit.course.provenance.lab_cells import RELEASED_CELLS_FILE
+from labkit.results.recorded_options import ROLES_FILE
 
 PROJECT_ROOT = paths.project_folder()
 _PAGES = ("README.md", "CONTRIBUTING.md", "data/*.md", "docs/**/*.md")
@@ -35,6 +37,7 @@ def render_files(*, check: bool) -> Iterator[tuple[Path, str]]:
         yield page, doc_pages.render_page(page)
     for lesson in declarations.list_lessons():
         yield paths.notebooks_folder() / lesson, notebooks.render_notebook(lesson)
+    yield ROLES_FILE, render_option_roles()
     yield RELEASED_CELLS_FILE, render_released_cells()
     # A check skips the slow analysis: test_every_summary.py analyses each sample anyway, and compares its row.
     yield ROWS_FILE, render_sample_rows(reuse_rows=check)

@@ -16,12 +16,12 @@ from labkit.ha.managers.fault_types import ManagedFault
 from labkit.kit.parameters.base import Parameters
 
 _COMMON = ("provider", "cluster", "replicas", "keep_cluster", "seed", "run_id")
-_READ_LOAD = ("users", "workloads", "workload", "vus", "connections", "duration_s", "rounds", "warmup_s")
+_READ_LOAD = ("users", "workloads", "workload", "hit_ratio", "vus", "connections", "duration_s", "rounds", "warmup_s")
 _OTHER_COMMON = ("fail_if", "timeout_s", "sample_interval_s")
 _OTHER_READ_LOAD = ("locale", "define", "setup", "processes", "think_s", "repeat_disturbed")
 
 _TABULATED: Mapping[str, tuple[str, ...]] = {
-    "read-scaling": ("arms", "rate", "hit_ratio"),
+    "read-scaling": ("arms", "rate"),
     "failover": ("behind_s", "accept_data_loss", "rejoin"),
 }
 """The homework's experiments, which get a table -> the parameters that it lists after their `key_parameters`."""

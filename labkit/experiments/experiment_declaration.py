@@ -15,6 +15,7 @@ from labkit._internal import paths
 from labkit.analysis.run_kinds import RunKind
 from labkit.kit.parameters import sensitive_parameters
 from labkit.kit.parameters.server_parameters import ServerParameters
+from labkit.results import recorded_options
 from labkit.results.schema import Block, LoadBlock, Scalar
 from labkit.results.store import Run
 
@@ -55,8 +56,8 @@ class Experiment(RunKind):
 
     def find_changed_parameters(self, run: Run) -> dict[str, Scalar]:
         """Return the run's parameters that differ from their defaults, omitting any that labkit no longer has."""
-        defaults = self.default_parameters
-        recorded = {name: value for name, value in run.parameters.items() if name in defaults and name != "run_id"}
+        defaults, options = self.default_parameters, recorded_options.read_options(run)
+        recorded = {name: value for name, value in options.items() if name in defaults and name != "run_id"}
         # labkit never records parameters that hold shell commands, so someone else put any such value into run.json.
         # Mask it, because these parameters go into the rerun command, which users paste into a shell.
         recorded |= {

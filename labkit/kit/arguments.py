@@ -27,7 +27,6 @@ from labkit.kit.measuring.live_display import validate_live
 from labkit.kit.parameters import notebook_parameters
 from labkit.kit.parameters.base import AUTO, param, param_with_new_default
 from labkit.kit.parameters.load_parameters import (
-    HIT_RATIO,
     POLICY,
     WorkloadOrScriptParameters,
     find_process_count_problems,
@@ -75,21 +74,31 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
 
     experiment = LOAD_TEST
     builtin_workloads = (*READ_WORKLOADS, INSERT)
-    listed_together = ("hit_ratio", "workload")
 
-    hit_ratio: float = HIT_RATIO
-    workload: str = param("get-user", "a built-in workload, or the name of a script")
+    workload: str = param("get-user", "a built-in workload, or the name of a script", shapes_load=False)
     script: str = Field(default="", exclude=True)
-    name: str = param("", "the name of a script in the results; get-user, search-users and insert keep their own")
-    on: str = param("", "the names of the targets")
-    seed: int = param(20230604, "seed of the values that the load sends; None: a random seed", low=0, high=2**31 - 1)
-    seed_is_random: bool = param(False, "whether labkit chose the seed, because the caller gave none")
+    name: str = param(
+        "", "the name of a script in the results; get-user, search-users and insert keep their own", shapes_load=False
+    )
+    on: str = param("", "the names of the targets", shapes_load=False)
+    seed: int = param(
+        20230604,
+        "seed of the values that the load sends; None: a random seed",
+        low=0,
+        high=2**31 - 1,
+        shapes_load=False,
+    )
+    seed_is_random: bool = param(
+        False, "whether labkit chose the seed, because the caller gave none", shapes_load=False
+    )
     setup: str = param(
         "", 'SQL file or pgbench scale that creates tables for a script; "none" lets it write on attached servers'
     )
-    warmup_s: float = param(0.5, "seconds of unmeasured load before the measurement", low=0, high=600)
+    warmup_s: float = param(
+        0.5, "seconds of unmeasured load before the measurement", low=0, high=600, shapes_load=False
+    )
     vus: int = param_with_new_default(OfferedLoadParameters, "vus", 10)
-    duration_s: float = param(10.0, "measured seconds on each target", low=0.5, high=86_400)
+    duration_s: float = param(10.0, "measured seconds on each target", low=0.5, high=86_400, shapes_load=False)
     rounds: int = param_with_new_default(OfferedLoadParameters, "rounds", 1)
     policy: Policy = POLICY
     repeat_disturbed: int = param_with_new_default(OfferedLoadParameters, "repeat_disturbed", 0)

@@ -152,7 +152,7 @@ def test_memory_limit_that_cannot_work_is_refused(provider, limit):
     assert [problem.partition(":")[0] for problem in error.value.problems] == ["node_memory"]
 
 
-@pytest.mark.parametrize(("given", "used"), [(0, 0), ("0.5", 0.5), (1, 1), (None, 0)])
+@pytest.mark.parametrize(("given", "used"), [(0, 0), ("0.5", 0.5), (1, 1), (None, 1)])
 def test_conditions_list_the_hit_ratio_that_runs(given, used):
     lab, variables = LAB_PARAMETERS[1], check(1, {"hit_ratio": given})
     assert lab.label_variables(variables)[lab.report_labels["hit_ratio"]] == variables["hit_ratio"] == used

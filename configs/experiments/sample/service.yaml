@@ -1,6 +1,5 @@
 # A sample of service for data/sample: few connections and searches that find many rows, so that it is small.
 workloads: search-users
-hit_ratio: 1
 users: 1000000
 locale: ru_RU
 vus: 20

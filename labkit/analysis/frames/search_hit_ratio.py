@@ -8,13 +8,14 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit._internal.names import SEARCH_USERS
+from labkit.results import recorded_options
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
 
 
 def get_hit_ratio(run: Run) -> float:
     """Return the fraction of the run's search queries that match a user; 0 if it has no `hit_ratio` parameter."""
-    return float(run.parameters.get("hit_ratio") or 0)
+    return float(recorded_options.read_options(run).get("hit_ratio") or 0)
 
 
 def _is_builtin_search(run: Run, workload: str) -> bool:
@@ -22,10 +23,10 @@ def _is_builtin_search(run: Run, workload: str) -> bool:
 
 
 def workload_label(run: Run, workload: str) -> str:
-    """Return the name of a workload, with the hit ratio appended if it is a search."""
-    if not _is_builtin_search(run, workload):
-        return workload
+    """Return the name of a workload, with the hit ratio appended if it is a search that can miss."""
     hits = get_hit_ratio(run)
+    if hits == 1 or not _is_builtin_search(run, workload):
+        return workload
     return f"{workload}, {100 * hits:g} % hits" if hits else f"{workload}, no hits"
 
 
@@ -35,10 +36,11 @@ def with_workload_labels(run: Run, frame: pd.DataFrame) -> pd.DataFrame:
 
 
 def describe_hit_ratio(run: Run) -> list[str]:
-    """Return a sentence about the hit ratio of the run's searches; an empty list if it has no searches."""
-    if not any(isinstance(block, LoadBlock) and _is_builtin_search(run, block.workload) for block in run.blocks):
+    """Return a sentence about the hit ratio of the run's searches; an empty list if none of them can miss."""
+    hits = get_hit_ratio(run)
+    has_searches = any(isinstance(block, LoadBlock) and _is_builtin_search(run, block.workload) for block in run.blocks)
+    if hits == 1 or not has_searches:
         return []
-    if hits := get_hit_ratio(run):
+    if hits:
         return [f"{100 * hits:g} % of the {SEARCH_USERS} requests find a user; in the original report none did."]
-    hint = "; `hit_ratio=1` measures such searches" if "hit_ratio" in run.parameters else ""
-    return [f"The searches match no rows, as in the original report. Searches with hits cost more{hint}."]
+    return ["The searches match no rows, as in the original report. Searches with hits cost more."]

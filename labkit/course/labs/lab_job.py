@@ -60,7 +60,7 @@ class LabJob(BaseJob):
         """Return those `metrics` of a plot that the run has measured, and "errors" only if there were any."""
         return measured_metrics.select_measured(run, metrics)
 
-    def show_queries(self, cluster: Cluster, queries: Mapping[str, str], hit_ratio: float = 0) -> None:
+    def show_queries(self, cluster: Cluster, queries: Mapping[str, str], hit_ratio: float = 1) -> None:
         """Print what a load sends for each named workload: a script's text, or a built-in query with its plan.
 
         Raises BadInput for an entry that is neither a built-in read nor a pgbench script.

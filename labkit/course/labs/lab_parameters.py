@@ -182,7 +182,7 @@ class ReadReplicasLab(LabParameters):
     connections: int = _load_option("connections", 32)
     processes: Any = param(AUTO, "number of load generators")  # a number or "auto"; `find_conflicts` checks it
     policy: Policy = "round-robin"
-    hit_ratio: float = _load_option("hit_ratio", 0)
+    hit_ratio: float = _load_option("hit_ratio", 1)
     duration_s: float = _load_option("duration_s", 8)
     turns_s: float = _load_option("duration_s", 3)
     quota_cpus: float = param(0.25, "CPU quota of each node", low=0)

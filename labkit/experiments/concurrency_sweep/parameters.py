@@ -32,11 +32,17 @@ class ConcurrencySweep(WorkloadOrScriptParameters):
     policy: Policy = POLICY
     interventions_s: float = INTERVENTIONS_S
     processes: int = PROCESSES
-    arms: OneOrMore[ReadArm] = param(join_list((PRIMARY_ONLY, REPLICAS)), "which nodes serve the reads")
-    levels: OneOrMore[UserCount] = param("1,2,5,10,20,50,100,200,500,1000", "concurrent users at each level, ascending")
-    rounds: int = param(3, "how often every level is measured on every arm", low=1, high=100)
-    step_s: float = param(1.5, "measured seconds of one level in one round", low=0.5, high=3600)
-    up_to_nodes: int = param(8, "largest number of nodes to which the model is extrapolated", low=2, high=64)
+    arms: OneOrMore[ReadArm] = param(
+        join_list((PRIMARY_ONLY, REPLICAS)), "which nodes serve the reads", shapes_load=False
+    )
+    levels: OneOrMore[UserCount] = param(
+        "1,2,5,10,20,50,100,200,500,1000", "concurrent users at each level, ascending", shapes_load=False
+    )
+    rounds: int = param(3, "how often every level is measured on every arm", low=1, high=100, shapes_load=False)
+    step_s: float = param(1.5, "measured seconds of one level in one round", low=0.5, high=3600, shapes_load=False)
+    up_to_nodes: int = param(
+        8, "largest number of nodes to which the model is extrapolated", low=2, high=64, shapes_load=False
+    )
 
     def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
         yield from super().adjust_defaults()

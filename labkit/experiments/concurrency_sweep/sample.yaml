@@ -1,5 +1,6 @@
 # A sample of concurrency-sweep for data/sample: few connections and short steps, so that it is small.
 workload: search-users
+hit_ratio: 0
 users: 20000
 connections: 2
 levels: 1,2,4,16

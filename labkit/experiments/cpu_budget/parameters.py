@@ -34,12 +34,15 @@ class CpuBudget(ReadScaling):
     arms: OneOrMore[BudgetArm] = param(
         join_list((PRIMARY_ONLY, make_first_replicas_arm(1), REPLICAS, ALL_NODES)),
         f"which nodes serve the reads; {make_first_replicas_arm(1)} is one replica alone",
+        shapes_load=False,
     )
     connections: int = param_with_new_default(ReadScaling, "connections", 30)
     budgets: OneOrMore[Budget] = param(
-        "shared,limited", "shared: all nodes share the machine's CPU; limited: each node has a quota"
+        "shared,limited", "shared: all nodes share the machine's CPU; limited: each node has a quota", shapes_load=False
     )
-    node_cpus: float = param(0.25, "CPU quota of each node, in cores, when budgets includes limited", low=0.01, high=64)
+    node_cpus: float = param(
+        0.25, "CPU quota of each node, in cores, when budgets includes limited", low=0.01, high=64, shapes_load=False
+    )
     # Disable these inherited parameters by making them class variables: cpu-budget always measures all rounds.
     within_percent: ClassVar[float] = 0.0  # type: ignore[misc]
     time_limit_s: ClassVar[float] = 0.0  # type: ignore[misc]

@@ -24,13 +24,17 @@ class DurabilityMatrix(PrimaryLossParameters):
 
     experiment = "durability-matrix"
 
-    resume: str = param("", "an interrupted run to continue; its recorded parameters are used")
-    cluster: str = param("matrix", "name of the cluster that is recreated for every trial")
-    modes: OneOrMore[SyncMode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
-    levels: OneOrMore[SyncCommitLevel] = param(join_list(LEVELS[1:]), "levels of synchronous_commit")
-    faults: OneOrMore[AnyFault] = param("kill,kill-all-behind", "how the primary fails")
-    kills: int = param(2, "number of trials per mode, level and fault", low=1, high=10_000)
-    before_s: float = param(0.7, "seconds of writing before the fault, plus up to 50 % at random", low=0.1, high=3600)
+    resume: str = param("", "an interrupted run to continue; its recorded parameters are used", shapes_load=False)
+    cluster: str = param("matrix", "name of the cluster that is recreated for every trial", shapes_load=False)
+    modes: OneOrMore[SyncMode] = param(
+        "async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for", shapes_load=False
+    )
+    levels: OneOrMore[SyncCommitLevel] = param(join_list(LEVELS[1:]), "levels of synchronous_commit", shapes_load=False)
+    faults: OneOrMore[AnyFault] = param("kill,kill-all-behind", "how the primary fails", shapes_load=False)
+    kills: int = param(2, "number of trials per mode, level and fault", low=1, high=10_000, shapes_load=False)
+    before_s: float = param(
+        0.7, "seconds of writing before the fault, plus up to 50 % at random", low=0.1, high=3600, shapes_load=False
+    )
     behind_s: float = param_with_new_default(PrimaryLossParameters, "behind_s", 0.2)
     after_s: float = param_with_new_default(PrimaryLossParameters, "after_s", 0.3, low=0.05)
     timeout_s: float = param_with_new_default(PrimaryLossParameters, "timeout_s", 20.0)

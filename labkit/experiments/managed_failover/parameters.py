@@ -80,22 +80,28 @@ class ManagedFailover(ServerParameters):
 
     experiment = "managed-failover"
 
-    resume: str = param("", "an interrupted run to continue; its recorded parameters are used")
-    cluster: str = param("managed", "name of the cluster that is created for the run and removed afterwards")
+    resume: str = param("", "an interrupted run to continue; its recorded parameters are used", shapes_load=False)
+    cluster: str = param(
+        "managed", "name of the cluster that is created for the run and removed afterwards", shapes_load=False
+    )
     manager: OneOrMore[names.Manager] = param(
         "labkit,patroni,pg_auto_failover,repmgr",
         "HA managers to test; external tests the manager of your own servers (LABKIT_ATTACH)",
+        shapes_load=False,
     )
     presets: OneOrMore[Preset] = param(
-        FASTEST_PRESET, "timing presets to test; a manager skips any preset that it does not have"
+        FASTEST_PRESET, "timing presets to test; a manager skips any preset that it does not have", shapes_load=False
     )
     faults: OneOrMore[AnyFault] = param(
         "postgres-killed,node-killed",
         "faults to inject; a number in a fault's name can be changed, as in slow-link-500ms",
+        shapes_load=False,
     )
-    modes: OneOrMore[SyncMode] = param("async,ANY 1", "which replicas commits wait for")
-    level: SyncCommitLevel = param("on", "synchronous_commit: what a commit waits for")
-    trials: int = param(1, "number of trials per manager, preset, fault and mode", low=1, high=10_000)
+    modes: OneOrMore[SyncMode] = param("async,ANY 1", "which replicas commits wait for", shapes_load=False)
+    level: SyncCommitLevel = param("on", "synchronous_commit: what a commit waits for", shapes_load=False)
+    trials: int = param(
+        1, "number of trials per manager, preset, fault and mode", low=1, high=10_000, shapes_load=False
+    )
     at_once: int = param(1, "number of clusters to test in parallel; a trial uses little CPU", low=1, high=32)
     replicas: int = param_with_new_default(PrimaryLossParameters, "replicas", 2)
     stores: int = param(1, "number of etcd members for Patroni: 1 or 3", low=1, high=3)
@@ -103,7 +109,9 @@ class ManagedFailover(ServerParameters):
     think_s: float = param(0.01, "seconds that a writer waits after each response; 0: none", low=0, high=60)
     lifetime_s: float = param(5.0, "seconds until a writer's connection is replaced, as pools do", low=0.1, high=3600)
     timeout_s: float = param_with_new_default(PrimaryLossParameters, "timeout_s", 5.0)
-    before_s: float = param(2.0, "seconds of writing before the fault, plus a random delay", low=0.1, high=600)
+    before_s: float = param(
+        2.0, "seconds of writing before the fault, plus a random delay", low=0.1, high=600, shapes_load=False
+    )
     watch_s: float = param(
         0.0,
         "seconds that a fault lasts if the primary survives it; "
@@ -112,7 +120,7 @@ class ManagedFailover(ServerParameters):
         high=3600,
     )
     outage_s: float = param(120.0, "seconds to wait for writes to resume after a fatal fault", low=1, high=3600)
-    after_s: float = param(2.0, "seconds of writing after writes resume", low=0.1, high=600)
+    after_s: float = param(2.0, "seconds of writing after writes resume", low=0.1, high=600, shapes_load=False)
     return_s: float = param(60.0, "seconds within which the old primary may rejoin automatically", low=1, high=3600)
     fault_command: UnrecordedCommand = param(
         "", f"with external: your shell command that causes the fault; {_NOT_FROM_FILE_HINT}"
@@ -124,7 +132,7 @@ class ManagedFailover(ServerParameters):
         60.0, "seconds within which your command must finish, and its fault take effect", low=0.1, high=3600
     )
     through: ProxyUri = param("", f"with external: URI of the pooler or proxy that writers use; {_NOT_FROM_FILE_HINT}")
-    seed: int = param(20230604, "seed of every random choice", low=0, high=2**31 - 1)
+    seed: int = param(20230604, "seed of every random choice", low=0, high=2**31 - 1, shapes_load=False)
 
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts()

@@ -23,7 +23,7 @@ class MaxThroughput(WorkloadOrScriptParameters):
     experiment = "max-throughput"
 
     processes: int = PROCESSES
-    arm: Parsed[ReadArm] = param(str(PRIMARY_ONLY), "which nodes serve the reads")
+    arm: Parsed[ReadArm] = param(str(PRIMARY_ONLY), "which nodes serve the reads", shapes_load=False)
     p99_limit_ms: float = param(20.0, "highest p99 latency at which a rate passes, in ms", low=0.1, high=60_000)
     rate_low: float = param(500.0, "first rate to try, in requests per second", low=1, high=1e6)
     rate_high: float = param(200_000.0, "highest rate to try, in requests per second", low=1, high=1e6)
@@ -32,9 +32,12 @@ class MaxThroughput(WorkloadOrScriptParameters):
         "the search stops when the highest passing and lowest failing rates differ by less than this fraction",
         low=0.005,
         high=0.5,
+        shapes_load=False,
     )
-    confirm: int = param(3, "number of extra trials at the final rate; a majority must pass", low=1, high=100)
-    trial_s: float = param(4.0, "measured seconds of one trial", low=0.5, high=3600)
+    confirm: int = param(
+        3, "number of extra trials at the final rate; a majority must pass", low=1, high=100, shapes_load=False
+    )
+    trial_s: float = param(4.0, "measured seconds of one trial", low=0.5, high=3600, shapes_load=False)
     arrival: ArrivalKind = param("poisson", "distribution of request arrival times")
     max_in_flight: int = param(
         1000, "maximum requests in flight; further ones are dropped, which fails the trial", low=1, high=1e6

@@ -91,9 +91,9 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 
 def _describe_workload(run: Run, workload: str) -> str:
-    if not workload.startswith(SEARCH_USERS):
-        return workload
     hits = search_hit_ratio.get_hit_ratio(run)
+    if hits == 1 or not workload.startswith(SEARCH_USERS):
+        return workload
     return f"searches of which {format_percent(hits)} find a user" if hits else "searches that find no user"
 
 

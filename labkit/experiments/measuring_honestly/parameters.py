@@ -24,12 +24,20 @@ class MeasuringHonestly(WorkloadOrScriptParameters):
         high=100_000,
     )
     rate: float = param(1500.0, "requests per second of the open workload", low=1, high=1e6)
-    block_s: float = param(5.0, "measured seconds of the blocks in which the server stalls", low=2, high=600)
+    block_s: float = param(
+        5.0, "measured seconds of the blocks in which the server stalls", low=2, high=600, shapes_load=False
+    )
     stall_s: float = param(0.5, "how long the server stalls in the middle of a block", low=0.05, high=60)
-    little_levels: OneOrMore[UserCount] = param("1,4,16,64", "numbers of users for which Little's law is checked")
-    comparisons: int = param(40, "how many times the server is compared with itself", low=2, high=1000)
-    pairs: int = param(5, "number of paired rounds in each comparison", low=3, high=100)
-    pair_block_s: float = param(0.25, "measured seconds of each arm in a paired round", low=0.1, high=60)
+    little_levels: OneOrMore[UserCount] = param(
+        "1,4,16,64", "numbers of users for which Little's law is checked", shapes_load=False
+    )
+    comparisons: int = param(
+        40, "how many times the server is compared with itself", low=2, high=1000, shapes_load=False
+    )
+    pairs: int = param(5, "number of paired rounds in each comparison", low=3, high=100, shapes_load=False)
+    pair_block_s: float = param(
+        0.25, "measured seconds of each arm in a paired round", low=0.1, high=60, shapes_load=False
+    )
 
     def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
         yield from super().adjust_defaults()

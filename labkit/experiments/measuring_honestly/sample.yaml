@@ -1,5 +1,6 @@
 # A sample of measuring-honestly for data/sample: one connection and few comparisons, so that it is small.
 workload: search-users
+hit_ratio: 0
 users: 20000
 connections: 1
 vus: 2

@@ -20,9 +20,9 @@ class PromotionCrash(ServerParameters):
 
     experiment = "promotion-crash"
 
-    cluster: str = param("crash", "name of the cluster that is recreated for every set-up")
+    cluster: str = param("crash", "name of the cluster that is recreated for every set-up", shapes_load=False)
     causes: OneOrMore[TamperingCause] = param(
-        ",".join(CAUSES), "ways to prevent PostgreSQL from deleting standby.signal"
+        ",".join(CAUSES), "ways to prevent PostgreSQL from deleting standby.signal", shapes_load=False
     )
 
     def required_capabilities(self) -> Mapping[type, str]:

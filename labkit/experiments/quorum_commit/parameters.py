@@ -19,18 +19,28 @@ class QuorumCommit(ClusterParameters):
     experiment = "quorum-commit"
 
     replicas: int = param_with_new_default(ClusterParameters, "replicas", 2, low=2)
-    modes: OneOrMore[SyncMode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
-    levels: OneOrMore[SyncCommitLevel] = param(join_list(LEVELS), "levels of synchronous_commit")
-    rounds: int = param(4, "number of rounds; each covers all modes and levels", low=1, high=1000)
-    block_s: float = param(0.6, "seconds to measure each mode and level in each round", low=0.1, high=3600)
-    warmup_s: float = param(0.2, "seconds at the start of every block that are not counted", low=0, high=600)
+    modes: OneOrMore[SyncMode] = param(
+        "async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for", shapes_load=False
+    )
+    levels: OneOrMore[SyncCommitLevel] = param(join_list(LEVELS), "levels of synchronous_commit", shapes_load=False)
+    rounds: int = param(4, "number of rounds; each covers all modes and levels", low=1, high=1000, shapes_load=False)
+    block_s: float = param(
+        0.6, "seconds to measure each mode and level in each round", low=0.1, high=3600, shapes_load=False
+    )
+    warmup_s: float = param(
+        0.2, "seconds at the start of every block that are not counted", low=0, high=600, shapes_load=False
+    )
     writers: int = param(
         10, "number of concurrent writers; each waits for a response before its next write", low=1, high=1000
     )
     deadline_s: float = param(1.0, "seconds to wait for a commit that no replica acknowledges", low=0.1, high=60)
-    seed: int = param(20230604, "seed of the payload", low=0, high=2**31 - 1)
+    seed: int = param(20230604, "seed of the payload", low=0, high=2**31 - 1, shapes_load=False)
     expect_times: float = param(
-        0.0, "your prediction: by what factor waiting for a replica slows a commit; 0: none", low=0, high=1000
+        0.0,
+        "your prediction: by what factor waiting for a replica slows a commit; 0: none",
+        low=0,
+        high=1000,
+        shapes_load=False,
     )
 
     def find_conflicts(self) -> list[str]:

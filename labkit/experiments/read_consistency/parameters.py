@@ -37,12 +37,15 @@ class ReadConsistency(ScriptParameters):
     policies: OneOrMore[ReadPolicy] = param(
         join_list(DEFAULT_POLICIES),
         f"read routing policies to compare; {CONTROL_POLICY} is the control and must be in the list",
+        shapes_load=False,
     )
     workload: str = param(
-        "", f"queries that run with every read, to measure each policy's cost with them: {SCRIPTS_HELP}"
+        "",
+        f"queries that run with every read, to measure each policy's cost with them: {SCRIPTS_HELP}",
+        shapes_load=False,
     )
     scenarios: OneOrMore[ReadScenario] = param(
-        "steady,replica-behind", "fault scenarios to run while the sessions read"
+        "steady,replica-behind", "fault scenarios to run while the sessions read", shapes_load=False
     )
     mode: Parsed[SyncMode] = param("ANY 1", "which replicas commits wait for; the remote-apply policy waits for all")
     levels: OneOrMore[SyncCommitLevel] = param("on", "synchronous_commit levels, assigned to the writers round-robin")
@@ -69,25 +72,31 @@ class ReadConsistency(ScriptParameters):
     bound_ms: float = param(
         300.0, "an acknowledged write that a read misses after this many ms counts as unseen", low=1, high=3_600_000
     )
-    rounds: int = param(3, "number of rounds; each runs all policies, in alternating order", low=1, high=1000)
-    block_s: float = param(1.2, "seconds to measure each policy in each round", low=0.5, high=86_400)
-    warmup_s: float = param(0.2, "seconds at the start of every block that are not counted", low=0, high=600)
+    rounds: int = param(
+        3, "number of rounds; each runs all policies, in alternating order", low=1, high=1000, shapes_load=False
+    )
+    block_s: float = param(1.2, "seconds to measure each policy in each round", low=0.5, high=86_400, shapes_load=False)
+    warmup_s: float = param(
+        0.2, "seconds at the start of every block that are not counted", low=0, high=600, shapes_load=False
+    )
     timeout_s: float = param(10.0, "timeout for one statement or one run of a script, in seconds", low=0.1, high=600)
-    seed: int = param(20230604, "seed of every random choice", low=0, high=2**31 - 1)
+    seed: int = param(20230604, "seed of every random choice", low=0, high=2**31 - 1, shapes_load=False)
     expect_stale_own_write: PredictedPolicies = param(
-        "", "your guess: policies under which a session misses a write of its own"
+        "", "your guess: policies under which a session misses a write of its own", shapes_load=False
     )
     expect_older_than_before: PredictedPolicies = param(
-        "", "your guess: policies under which a session reads an older version than it has already read"
+        "",
+        "your guess: policies under which a session reads an older version than it has already read",
+        shapes_load=False,
     )
     expect_reply_before_original: PredictedPolicies = param(
-        "", "your guess: policies under which a session sees a reply but not the original"
+        "", "your guess: policies under which a session sees a reply but not the original", shapes_load=False
     )
     expect_long_fork: PredictedPolicies = param(
-        "", "your guess: policies under which two readers see two commits in opposite orders"
+        "", "your guess: policies under which two readers see two commits in opposite orders", shapes_load=False
     )
     expect_unseen_write: PredictedPolicies = param(
-        "", "your guess: policies under which a read misses a write that is older than bound_ms"
+        "", "your guess: policies under which a read misses a write that is older than bound_ms", shapes_load=False
     )
 
     def adjust_defaults(self) -> Iterator[DefaultAdjustment]:

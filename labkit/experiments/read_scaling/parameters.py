@@ -8,7 +8,6 @@ from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.kit.parameters.base import param
 from labkit.kit.parameters.load_parameters import (
-    HIT_RATIO,
     INTERVENTIONS_S,
     POLICY,
     SCRIPT_INSTEAD_OF_WORKLOADS,
@@ -35,7 +34,6 @@ class ReadScaling(OfferedLoadParameters, WorkloadOrScriptParameters):
         "repeat_disturbed",
         "policy",
         "interventions_s",
-        "hit_ratio",
         "workload",
         "define",
         "setup",
@@ -44,18 +42,29 @@ class ReadScaling(OfferedLoadParameters, WorkloadOrScriptParameters):
 
     policy: Policy = POLICY
     interventions_s: float = INTERVENTIONS_S
-    hit_ratio: float = HIT_RATIO
     workload: str = SCRIPT_INSTEAD_OF_WORKLOADS
     workloads: OneOrMore[ReadWorkload] = WORKLOADS
-    arms: OneOrMore[ReadArm] = param(join_list(_ARMS), "which nodes serve the reads")
+    arms: OneOrMore[ReadArm] = param(join_list(_ARMS), "which nodes serve the reads", shapes_load=False)
     within_percent: float = param(
-        0.0, "stop once the CI of the change in requests/s is within ± this many percent; 0: never", low=0, high=100
+        0.0,
+        "stop once the CI of the change in requests/s is within ± this many percent; 0: never",
+        low=0,
+        high=100,
+        shapes_load=False,
     )
     time_limit_s: float = param(
-        0.0, "stop early, after at least 3 rounds, to finish within this many seconds; 0: no limit", low=0, high=86_400
+        0.0,
+        "stop early, after at least 3 rounds, to finish within this many seconds; 0: no limit",
+        low=0,
+        high=86_400,
+        shapes_load=False,
     )
     quota_cpus: float = param(
-        0.0, "CPU quota per node for an extra comparison of the first workload; 0: no such comparison", low=0, high=64
+        0.0,
+        "CPU quota per node for an extra comparison of the first workload; 0: no such comparison",
+        low=0,
+        high=64,
+        shapes_load=False,
     )
 
     @property

@@ -2,6 +2,7 @@
 users: 20000
 routes: round-robin,least-in-flight-watched,libpq,haproxy-leastconn
 workloads: search-users
+hit_ratio: 0
 conditions: alike,slowed
 vus: 10
 connections: 4

@@ -14,7 +14,6 @@ from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.kit.parameters.base import param, param_with_new_default
 from labkit.kit.parameters.load_parameters import (
-    HIT_RATIO,
     PROCESSES,
     SPARE_CONNECTIONS,
     HttpServiceWorkload,
@@ -37,10 +36,11 @@ class ThroughAService(InterleavingParameters):
     experiment = "service"
 
     sample_interval_s: float = param_with_new_default(InterleavingParameters, "sample_interval_s", 0.5)
-    hit_ratio: float = HIT_RATIO
     processes: int = PROCESSES
     workloads: OneOrMore[HttpServiceWorkload] = param(
-        join_list((GET_USER, SEARCH_USERS)), "workloads to run; the first is also run with each pool size and policy"
+        join_list((GET_USER, SEARCH_USERS)),
+        "workloads to run; the first is also run with each pool size and policy",
+        shapes_load=False,
     )
     vus: int = param(
         1000, "number of virtual users, each with its own HTTP connection and one request in flight", low=1, high=10_000
@@ -55,20 +55,33 @@ class ThroughAService(InterleavingParameters):
         0.1, "share of the responses that are checked in full and whose latency breakdown is recorded", low=0, high=1
     )
     duration_s: float = param(
-        7.5, "measured seconds of each workload on each arm, through the service and again directly", low=1, high=86_400
+        7.5,
+        "measured seconds of each workload on each arm, through the service and again directly",
+        low=1,
+        high=86_400,
+        shapes_load=False,
     )
-    rounds: int = param(5, "number of rounds; each measures every arm once, in alternating order", low=1, high=1000)
+    rounds: int = param(
+        5, "number of rounds; each measures every arm once, in alternating order", low=1, high=1000, shapes_load=False
+    )
     pool_sizes: OneOrMore[PoolSize] = param(
-        "1,2,4,8,16,32,64", "pool sizes to try, in connections per replica, ascending"
+        "1,2,4,8,16,32,64", "pool sizes to try, in connections per replica, ascending", shapes_load=False
     )
     policies: OneOrMore[Policy] = param(
         f"{ROUND_ROBIN},round-robin-locked,random",
         "load-balancing policies to compare; the first is also used for all other measurements",
+        shapes_load=False,
     )
     step_s: float = param(
-        1.0, "measured seconds of one pool size or policy in one round; 0: skip both sweeps", low=0, high=3600
+        1.0,
+        "measured seconds of one pool size or policy in one round; 0: skip both sweeps",
+        low=0,
+        high=3600,
+        shapes_load=False,
     )
-    step_rounds: int = param(4, "number of rounds for each pool size and each policy", low=1, high=1000)
+    step_rounds: int = param(
+        4, "number of rounds for each pool size and each policy", low=1, high=1000, shapes_load=False
+    )
 
     @property
     def workload_names(self) -> tuple[str, ...]:

@@ -20,11 +20,13 @@ class StreamingReplication(ClusterParameters):
 
     cluster: str = param_with_new_default(ClusterParameters, "cluster", "replication")
     replicas: int = param_with_new_default(ClusterParameters, "replicas", 2, low=1)
-    levels: OneOrMore[SyncCommitLevel] = param(join_list(LEVELS), "levels of synchronous_commit")
-    commits: int = param(200, "number of commits to time at each synchronous_commit level", low=2, high=100_000)
+    levels: OneOrMore[SyncCommitLevel] = param(join_list(LEVELS), "levels of synchronous_commit", shapes_load=False)
+    commits: int = param(
+        200, "number of commits to time at each synchronous_commit level", low=2, high=100_000, shapes_load=False
+    )
     interval_ms: float = param(10.0, "milliseconds between two timed commits", low=0, high=10_000)
     write_load_s: float = param(
-        4.0, "seconds of write load under which positions and lag are observed", low=1, high=600
+        4.0, "seconds of write load under which positions and lag are observed", low=1, high=600, shapes_load=False
     )
     slot_keep_mb: int = param(64, "max_slot_wal_keep_size while a replica is down, in MB", low=32, high=4096)
 

@@ -155,8 +155,7 @@ def plan_load(
     scripts, serving = user_scripts.prepare_workload(p, run, cluster, serving)
     if scripts is not None:
         return LoadPlan(serving, dict.fromkeys(p.workload_names, scripts))
-    hit_ratio = getattr(p, "hit_ratio", 0.0)
-    workloads = {name: create_workload(name, data, hit_ratio=hit_ratio) for name in p.workload_names}
+    workloads = {name: create_workload(name, data, hit_ratio=p.hit_ratio) for name in p.workload_names}
     return LoadPlan(serving, workloads, users_table=data)
 
 

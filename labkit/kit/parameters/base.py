@@ -12,7 +12,7 @@ import itertools
 import re
 from collections.abc import Iterator, Mapping, Set
 from pathlib import Path
-from typing import Any, ClassVar, Literal, Self, get_args, get_origin
+from typing import Any, ClassVar, Literal, Self, Unpack, cast, get_args, get_origin
 
 from pydantic import (
     BaseModel,
@@ -34,6 +34,7 @@ from labkit._internal.secret_masking import mask_secrets
 from labkit.errors import BadInput, RunError
 from labkit.kit.parameters import notebook_parameters, sensitive_parameters
 from labkit.kit.parameters.parameter_types import TextConversion, join_list
+from labkit.results.recorded_options import OptionRole, read_options
 
 _TYPE_NAMES: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a string"}
 AUTO = "auto"
@@ -47,16 +48,24 @@ The user is notified of the change, unless the reason is empty.
 """
 
 
-def param(default: Any, doc: str, *, low: float | None = None, high: float | None = None) -> Any:
-    """Declare a parameter field with its scalar default, its description and its limits."""
-    return Field(default, description=doc, ge=low, le=high)
+def param(
+    default: Any, doc: str, *, low: float | None = None, high: float | None = None, **role: Unpack[OptionRole]
+) -> Any:
+    """Declare a parameter field with its scalar default, its description, its limits and its role in stored runs."""
+    return Field(default, description=doc, ge=low, le=high, json_schema_extra=cast("dict[str, Any]", role))
+
+
+def get_option_role(field: FieldInfo) -> OptionRole:
+    """Return the role that `param` was given for a field."""
+    return cast("OptionRole", field.json_schema_extra or {})
 
 
 def param_with_new_default(other: type[Parameters], name: str, default: Any, *, low: float | None = None) -> Any:
-    """Declare a parameter with the description and limits of `other`'s parameter `name`, but with a new default."""
+    """Declare a parameter with the description, limits and role of `other`'s parameter `name`, but a new default."""
     field = other.model_fields[name]
     minimum, maximum = _get_field_bounds(field)
-    return param(default, field.description or "", low=minimum if low is None else low, high=maximum)
+    role = get_option_role(field)
+    return param(default, field.description or "", low=minimum if low is None else low, high=maximum, **role)
 
 
 class Parameters(BaseModel):
@@ -303,12 +312,12 @@ def _find_ignored_value_problems(p: Parameters, names: Set[str], automatic: Set[
         run = open_run_quietly(values[run_parameter], getattr(p, "experiment", None))
     except RunError:  # the experiment will raise the same error when it opens the run
         return []
-    recorded = {name: run.parameters.get(name, fields[name].default) for name in explicit}
+    recorded = read_options(run)
     return [
         f"{name}: {value!r} would be ignored: {run_parameter} names a run that had {recorded[name]!r}; "
         f"omit {name} or {run_parameter}"
         for name, value in explicit.items()
-        if value != recorded[name] and run.experiment == getattr(p, "experiment", None)
+        if run.experiment == getattr(p, "experiment", None) and value != recorded[name]
     ]
 
 

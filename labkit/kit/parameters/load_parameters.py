@@ -51,19 +51,25 @@ OBSERVER_CONNECTIONS = 2
 PROCESSES = param(
     1, "number of load generator processes that share the load; auto: one for every four cores", low=1, high=256
 )
-HIT_RATIO = param(0.0, "fraction of searches that look for a name that exists", low=0, high=1)
-POLICY = param("round-robin", "how requests are balanced among an arm's nodes")
+POLICY = param("round-robin", "how requests are balanced among an arm's nodes", used_by="several nodes")
 REPEAT_DISTURBED = param(
-    2, "maximum number of rounds per load that are repeated because other programs disturbed them", low=0, high=100
+    2,
+    "maximum number of rounds per load that are repeated because other programs disturbed them",
+    low=0,
+    high=100,
+    shapes_load=False,
+    unrecorded=0,
 )
 INTERVENTIONS_S = param(
     20.0,
     "seconds of short extra rounds that find the bottleneck, about 10 s per workload and arm; 0: none",
     low=0,
     high=3600,
+    shapes_load=False,
+    unrecorded=0.0,
 )
-WORKLOADS = param(join_list((GET_USER, SEARCH_USERS)), "built-in workloads to run")
-SCRIPT_INSTEAD_OF_WORKLOADS = param("", f"your own script, which replaces workloads: {SCRIPTS_HELP}")
+WORKLOADS = param(join_list((GET_USER, SEARCH_USERS)), "built-in workloads to run", shapes_load=False)
+SCRIPT_INSTEAD_OF_WORKLOADS = param("", f"your own script, which replaces workloads: {SCRIPTS_HELP}", shapes_load=False)
 
 
 class ScriptParameters(ClusterParameters):
@@ -136,15 +142,33 @@ class ReadLoadParameters(ClusterParameters):
 
     accepts_auto = ("processes",)
 
-    users: int = param(1_000_000, "number of rows in the users table", low=100, high=100_000_000)
-    locale: Locale = param("en_US", "locale of the generated names")
-    seed: int = param(20230604, "seed of the dataset and of every random choice", low=0, high=2**31 - 1)
+    users: int = param(
+        1_000_000, "number of rows in the users table", low=100, high=100_000_000, used_by="built-in reads"
+    )
+    locale: Locale = param("en_US", "locale of the generated names", used_by="built-in reads")
+    hit_ratio: float = param(
+        1.0,
+        "fraction of searches that look for a name that exists",
+        low=0,
+        high=1,
+        unrecorded=0.0,
+        used_by="built-in searches",
+    )
+    seed: int = param(
+        20230604, "seed of the dataset and of every random choice", low=0, high=2**31 - 1, shapes_load=False
+    )
     connections: int = param(32, "total database connections of an arm, divided among its nodes", low=1, high=1000)
     timeout_s: float = param(30.0, "timeout of one request, including the wait for a connection", low=0.1, high=600)
     warmup_s: float = param(
-        0.5, "uncounted seconds at the start of every block; the default grows if responses are slow", low=0, high=600
+        0.5,
+        "uncounted seconds at the start of every block; the default grows if responses are slow",
+        low=0,
+        high=600,
+        shapes_load=False,
     )
-    sample_interval_s: float = param(1.0, "seconds between two samples of servers and host", low=0.1, high=60)
+    sample_interval_s: float = param(
+        1.0, "seconds between two samples of servers and host", low=0.1, high=60, shapes_load=False
+    )
 
     @property
     def seeds_users_table(self) -> bool:
@@ -251,7 +275,9 @@ class WorkloadOrScriptParameters(ScriptParameters, ReadLoadParameters):
 
     builtin_workloads = tuple(READ_WORKLOADS)
 
-    workload: str = param(GET_USER, f"the workload: {', '.join(READ_WORKLOADS)}, or your own: {SCRIPTS_HELP}")
+    workload: str = param(
+        GET_USER, f"the workload: {', '.join(READ_WORKLOADS)}, or your own: {SCRIPTS_HELP}", shapes_load=False
+    )
 
     @property
     def workload_names(self) -> tuple[str, ...]:

@@ -31,9 +31,15 @@ class OfferedLoadParameters(InterleavingParameters):
     rate: float = param(
         0.0, "fixed request rate per second, independent of responses; 0 if vus is set", low=0, high=_MAX_RATE
     )
-    arrival: ArrivalKind = param("poisson", "distribution of request arrival times, if rate is set")
+    arrival: ArrivalKind = param(
+        "poisson", "distribution of request arrival times, if rate is set", used_by="fixed rates"
+    )
     max_in_flight: int = param(
-        10_000, "maximum requests in flight if rate is set; further requests count as dropped", low=1, high=1e6
+        10_000,
+        "maximum requests in flight if rate is set; further requests count as dropped",
+        low=1,
+        high=1e6,
+        used_by="fixed rates",
     )
     stages: Parsed[
         Annotated[tuple[Stage, ...], TextConversion(lambda text: CommaSeparatedTuple(parse_stages(text)), join_list)]
@@ -42,9 +48,15 @@ class OfferedLoadParameters(InterleavingParameters):
         "ramps users or rate in each block; 100:10,500:30 goes to 100 in 10 s, then to 500 in 30 s; 0 s is a jump",
     )
     duration_s: float = param(
-        18.0, "measured seconds of each workload on each arm, summed over all rounds", low=1, high=86_400
+        18.0,
+        "measured seconds of each workload on each arm, summed over all rounds",
+        low=1,
+        high=86_400,
+        shapes_load=False,
     )
-    rounds: int = param(12, "number of rounds; each measures every arm once, in alternating order", low=1, high=1000)
+    rounds: int = param(
+        12, "number of rounds; each measures every arm once, in alternating order", low=1, high=1000, shapes_load=False
+    )
 
     @property
     def can_be_interleaved(self) -> bool:

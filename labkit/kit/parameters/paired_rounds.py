@@ -35,10 +35,16 @@ class InterleavingParameters(ReadLoadParameters):
         rounds: int
     repeat_disturbed: int = REPEAT_DISTURBED
     comparison: Literal["auto", "turns", "rounds"] = param(
-        "auto", "how arms are compared; auto: in turns (short alternating time slices), unless you set rounds"
+        "auto",
+        "how arms are compared; auto: in turns (short alternating time slices), unless you set rounds",
+        shapes_load=False,
     )
     turns_s: float = param(
-        0.0, "measured seconds of turns per workload and arm; 0: derived from duration_s", low=0, high=3600
+        0.0,
+        "measured seconds of turns per workload and arm; 0: derived from duration_s",
+        low=0,
+        high=3600,
+        shapes_load=False,
     )
 
     @property

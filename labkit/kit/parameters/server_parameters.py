@@ -40,11 +40,11 @@ class ServerParameters(Parameters):
     experiment: ClassVar[str]
     """The name of the experiment that these parameters belong to."""
 
-    run_id: str = param("", "id of a recorded run to read; leave empty to start a new run")
+    run_id: str = param("", "id of a recorded run to read; leave empty to start a new run", shapes_load=False)
     provider: OfferedProviderName = param(
         "embedded", "how the servers run: local processes (embedded), containers (docker) or your own (attach)"
     )
-    cluster: str = param("lab", "name of the cluster; it is reused if it exists")
+    cluster: str = param("lab", "name of the cluster; it is reused if it exists", shapes_load=False)
 
     @field_validator("provider", mode="wrap")
     @classmethod
@@ -72,7 +72,7 @@ class ClusterParameters(ServerParameters):
     """Parameters of an experiment on one cluster, which may already exist and may be kept afterwards."""
 
     replicas: int = param(2, "number of streaming replicas", low=0, high=8)
-    keep_cluster: bool = param(False, "keep the cluster running afterwards, if this run started it")
+    keep_cluster: bool = param(False, "keep the cluster running afterwards, if this run started it", shapes_load=False)
 
     @classmethod
     def build(cls, values: Mapping[str, Any]) -> Self:

@@ -26,7 +26,7 @@ SERVICE_ENDPOINTS = {name: workload.endpoint for name, workload in READ_WORKLOAD
 """The endpoints of the HTTP service, by workload name."""
 
 
-def create_workload(name: str, data: Dataset, *, hit_ratio: float = 0.0) -> ReadWorkload:
+def create_workload(name: str, data: Dataset, *, hit_ratio: float = 1.0) -> ReadWorkload:
     """Create a read workload by name, including the benchmark-only GetUserByNumberWorkload. Raises BadInput."""
     classes = READ_WORKLOADS | {GetUserByNumberWorkload.name: GetUserByNumberWorkload}
     if name not in classes:

@@ -153,7 +153,7 @@ class ReadWorkload:
     """
 
     data: Dataset
-    hit_ratio: float = 0.0
+    hit_ratio: float = 1.0
     writes: ClassVar[bool] = False
     name: ClassVar[str]
     statement: ClassVar[str]

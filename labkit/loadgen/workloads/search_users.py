@@ -17,8 +17,8 @@ class SearchUsersWorkload(base.ReadWorkload):
     """A workload that selects all users whose first and second names begin with two given prefixes.
 
     A search that should find rows uses the first four characters of both names of a random user. A search that should
-    miss uses four letters with which no name begins. By default every search misses, as in the original report that
-    labkit reproduces (see docs/homework.md).
+    miss uses four letters with which no name begins. With `hit_ratio=0` every search misses, as in the original report
+    that labkit reproduces (see docs/homework.md).
     """
 
     name = names.SEARCH_USERS
