@@ -1,7 +1,7 @@
 """Omits users' data from the server messages that a run stores: rows, keys, parameters and the literals of statements.
 
-Names of tables, columns and constraints stay. The text that a function passes to RAISE has no known form, so only its
-quoted values are omitted. Apply these functions before any masking of secrets, which may remove a closing quote.
+Names of tables, columns and constraints stay. The text that a function passes to RAISE has no known form, so all of it
+is omitted. Apply these functions before any masking of secrets, which may remove a closing quote.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from labkit._internal.log_entries import LEVELS, REPLICATION_COMMAND, LogEntry, find_label, parse_entries
 from labkit._internal.log_translations import ENGLISH_LABELS
@@ -41,23 +42,56 @@ _BEFORE_SQL = re.compile(
 )
 _CLIENT_FIELD = re.compile(r"\b(DETAIL|HINT|QUERY|CONTEXT|STATEMENT)(:  )")
 _CLIENT_EXCERPT = re.compile(r"(\nLINE \d+: ).*(?:\n *\^)?")  # It may begin or end inside a literal.
+# A CONTEXT in any language: `PL/pgSQL function f() line 2 at RAISE`, or a function of PL/Python, PL/Perl or PL/Tcl.
+_RAISING_CONTEXT = re.compile(r"RAISE|ASSERT|PL/(?!pgSQL)")
+_RAISING_SOURCE_FUNCTIONS = ("exec_stmt_raise", "exec_stmt_assert")
+_RAISED_FIELDS = (*LEVELS, "DETAIL", "HINT")
+_LEVELS_OF_RAISE = frozenset(LEVELS) - {"FATAL", "PANIC"}
+_RAISED_TEXT = "the text of RAISE is not stored"
+_TERSE_TEXT = "the text is not stored, because log_error_verbosity = terse hides whether it comes from RAISE"
 
 
-def omit_values_from_log(text: str) -> str:
-    """Return a log in stderr format without users' data. Lines of other programs stay as they are."""
-    fields, message = list[str](), ""
-    for head, label, lines in _split_fields(text):
-        body = "\n".join(lines)
-        if label in LEVELS:
-            message = body
-        fields.append(head + _omit_from_field(label, body, message))
-    return "\n".join(fields)
+class _Field(NamedTuple):
+    head: str  # the line's prefix with the field's label
+    label: str  # in English; empty for a line of another program
+    text: str
 
 
-def omit_values_from_entry(entry: LogEntry) -> str:
+def omit_values_from_log(text: str, *, is_terse: bool = False) -> str:
+    """Return a log in stderr format without users' data. Lines of other programs stay as they are.
+
+    Set `is_terse` for a server with log_error_verbosity = terse, whose entries have no CONTEXT.
+    """
+    return "\n".join(line for fields in _split_entries(text) for line in _omit_from_entry(fields, is_terse=is_terse))
+
+
+def omit_values_from_entry(entry: LogEntry, *, is_terse: bool = False) -> str:
     """Return `LogEntry.message` without users' data."""
-    lines = omit_values_from_log("\n".join(entry.raw_lines)).split("\n")
+    lines = omit_values_from_log("\n".join(entry.raw_lines), is_terse=is_terse).split("\n")
     return "\n".join(each.message for each in parse_entries(lines))
+
+
+@functools.lru_cache(maxsize=64)  # The load generator calls this for every failed request.
+def describe_raise(source_function: str, context: str) -> str:
+    """Return what to store in place of a message that a user's function wrote, or "" if PostgreSQL wrote it.
+
+    The arguments are fields of the error or notice. An error that postgres_fdw or dblink relays keeps only its context.
+    """
+    if source_function not in _RAISING_SOURCE_FUNCTIONS and not _RAISING_CONTEXT.search(context):
+        return ""
+    place = _omit_from_prose("CONTEXT", context).partition("\n")[0]
+    return f"{_RAISED_TEXT} ({place})" if place else _RAISED_TEXT
+
+
+def omit_values_from_reason(reason: str, error: BaseException) -> str:
+    """Return the `reason` of an exception without users' data. Its causes may include an error of psycopg."""
+    cause: BaseException | None = error
+    while cause is not None:
+        fields = getattr(cause, "diag", None)
+        if fields and (raised := describe_raise(fields.source_function or "", fields.context or "")):
+            return f"SQLSTATE {fields.sqlstate}, {raised}"
+        cause = cause.__cause__
+    return omit_values_from_error(reason)
 
 
 @functools.lru_cache(maxsize=64)  # The load generator calls this for every failed request.
@@ -76,19 +110,42 @@ def omit_rows(text: str) -> str:
     return _MISQUOTED_VALUE.sub(r"\1\2…\2", text)
 
 
-def _split_fields(text: str) -> Iterator[tuple[str, str, list[str]]]:
-    """Yield each field's prefix with its label, that label in English, and the lines of its text."""
+def _split_entries(text: str) -> Iterator[list[_Field]]:
+    """Yield the fields from each primary message up to the next. A log's tail may begin with other fields."""
+    fields = list[_Field]()
+    for field in _split_fields(text):
+        if fields and field.label in LEVELS:
+            yield fields
+            fields = []
+        fields.append(field)
+    yield fields
+
+
+def _omit_from_entry(fields: list[_Field], *, is_terse: bool) -> Iterator[str]:
+    """Yield each field of an entry with its head, without users' data."""
+    _, level, message = fields[0]
+    replacement = _TERSE_TEXT if is_terse and level in _LEVELS_OF_RAISE else ""
+    if any(field.label == "CONTEXT" and _RAISING_CONTEXT.search(field.text) for field in fields):
+        replacement = _RAISED_TEXT
+    for head, label, text in fields:
+        if replacement and label in _RAISED_FIELDS:
+            yield head + (replacement if label in LEVELS else "…")
+        else:
+            yield head + _omit_from_field(label, text, message)
+
+
+def _split_fields(text: str) -> Iterator[_Field]:
     head, label, lines = "", "", list[str]()
     for line in text.split("\n"):
         if lines and line.startswith("\t"):
             lines.append(line)
             continue
         if lines:
-            yield head, label, lines
+            yield _Field(head, label, "\n".join(lines))
         match = find_label(line)
         head, label = (line[: match.end()], ENGLISH_LABELS.get(match[1], match[1])) if match else ("", "")
         lines = [line[len(head) :]]
-    yield head, label, lines
+    yield _Field(head, label, "\n".join(lines))
 
 
 def _omit_from_field(label: str, text: str, message: str) -> str:

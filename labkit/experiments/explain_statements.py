@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from labkit._internal.log_values import omit_values_from_reason
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.clusters.cluster import Cluster
@@ -163,7 +164,7 @@ def record_explain_results(
         timeout_s = server_limits.choose_statement_timeout_ms([primary, replica], timeout_s) / 1000
         statements = list(_select_statements_to_explain(load, primary, timeout_s))
     except (BadInput, ClusterError) as error:
-        run.record_event(ExplainSkipped(why=error.reason))
+        run.record_event(ExplainSkipped(why=omit_values_from_reason(error.reason, error)))
         return
     if not statements:
         run.record_event(
@@ -179,7 +180,8 @@ def record_explain_results(
             run.record_event(explained)
         except (BadInput, ClusterError) as error:
             is_conflict = isinstance(error, explains.ReplayConflict)
-            run.record_event(ExplainSkipped(statement=name, why=error.reason, is_conflict=is_conflict))
+            why = omit_values_from_reason(error.reason, error)
+            run.record_event(ExplainSkipped(statement=name, why=why, is_conflict=is_conflict))
     if skipped := len(statements[MAX_STATEMENTS:]):
         remaining = format_quantity(skipped, "more statement")
         run.record_event(ExplainSkipped(statement=remaining, why=f"only the first {MAX_STATEMENTS} are tried"))

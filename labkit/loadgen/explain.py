@@ -339,12 +339,13 @@ class _ExplainSession:
         sqlstate = result.error_field(pq.DiagnosticField.SQLSTATE)
         raw_message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or result.error_message
         message = raw_message.decode(errors="replace")
+        cause = psycopg.DatabaseError(message, info=result)  # Its fields decide whether a run may store the message.
         if sqlstate == _SERIALIZATION_FAILURE and self._is_replica:  # on a replica, 40001 is always a recovery conflict
-            raise ReplayConflict(message, node=self._node_name)
+            raise ReplayConflict(message, node=self._node_name) from cause
         if not sqlstate or sqlstate.startswith(_SERVER_FAILURES):
-            raise ClusterError(message.strip(), node=self._node_name)
+            raise ClusterError(message.strip(), node=self._node_name) from cause
         error_class = StatementLockTimeout if sqlstate == _LOCK_NOT_AVAILABLE else BadInput
-        raise error_class(f"{self._node_name} rejects the statement: {message}")
+        raise error_class(f"{self._node_name} rejects the statement: {message}") from cause
 
 
 def _format_plan(execution: _PlanNode) -> tuple[str, ...]:

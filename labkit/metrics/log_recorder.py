@@ -94,7 +94,10 @@ class _FileFollower:
         parts = [self._head, list(self._tail)] if self.omitted_bytes else [[*self._head, *self._tail]]
         for chunks in parts:
             lines = [(chunk, line) for chunk in chunks for line in chunk.content.split(b"\n")[:-1]]
-            for entry in parse_entries(line.decode(errors="replace") for _, line in lines):
+            entries = list(parse_entries(line.decode(errors="replace") for _, line in lines))
+            if chunks is self._head:
+                del entries[-1:]  # The cut may have removed the CONTEXT that identifies the text of RAISE.
+            for entry in entries:
                 # Skip the rest of an entry whose start is missing: it may hold a password that is not recognizable.
                 if not entry.raw_lines[0].startswith("\t"):
                     yield lines[entry.line_number][0].locate_entry(entry), entry
@@ -129,11 +132,12 @@ def record_server_logs(run: Run, cluster: Cluster, mask: Callable[[str], str] = 
         thread.join()
         poll_files()
         nodes, records = {node.name: node for node in cluster.nodes}, list[dict[str, Any]]()
+        is_terse = has_terse_logs(run)
         for name in nodes | followers:
             entries, problem = _collect_entries(run, nodes.get(name), followers.get(name), since_s)
             try:
                 texts = node_log.mask_node_secrets(
-                    nodes.get(name), [omit_values_from_entry(each) for _, each in entries]
+                    nodes.get(name), [omit_values_from_entry(each, is_terse=is_terse) for _, each in entries]
                 )
             except LabkitError as error:
                 texts, problem = [], f"the log could not be read: {error.reason}"
@@ -147,6 +151,11 @@ def record_server_logs(run: Run, cluster: Cluster, mask: Callable[[str], str] = 
             ]
         with contextlib.suppress(OSError):  # A full disk must not hide the error that the load reports.
             json_files.append_json_lines(run.path / layout.SERVER_LOG, records)
+
+
+def has_terse_logs(run: Run) -> bool:
+    """Return whether any node had log_error_verbosity = terse when the run began."""
+    return any(node.settings.get("log_error_verbosity") == "terse" for node in run.record.nodes)
 
 
 def _collect_entries(

@@ -14,7 +14,7 @@ import psycopg
 from psycopg import pq
 from psycopg.postgres import types
 
-from labkit._internal.log_values import omit_values_from_error
+from labkit._internal.log_values import omit_values_from_reason
 from labkit._internal.secret_masking import redact_passwords
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
@@ -112,7 +112,8 @@ class QuerySession:
             raise ClusterError(str(error).strip().partition("\n")[0]) from error
         if failed := next((result for result in results if result.status == pq.ExecStatus.FATAL_ERROR), None):
             message = failed.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or failed.error_message
-            raise ClusterError(redact_passwords(message.decode(errors="replace").strip()))
+            reason = redact_passwords(message.decode(errors="replace").strip())
+            raise ClusterError(reason) from psycopg.DatabaseError(reason, info=failed)
         return results[-1]
 
     @property
@@ -180,7 +181,7 @@ class QueryProbe(Probe):
                 t_ns = self._run.now_ns()
             return {"t_ns": t_ns, "node": self._session.node.name, "rows": self._session.fetch_rows(self._query)}
         except ClusterError as error:
-            return {"t_ns": t_ns, "error": omit_values_from_error(error.reason).partition("\n")[0]}
+            return {"t_ns": t_ns, "error": omit_values_from_reason(error.reason, error).partition("\n")[0]}
         except ValueError as error:  # The type of a column has changed.
             return {"t_ns": t_ns, "error": redact_passwords(str(error))}
 

@@ -66,6 +66,7 @@ class Run(AnalysisMixin):
         self.path, self.record, self.tables = path, record, RunTables(path, record)
         self._file, self._log = RunRecordWriter(path / layout.RECORD, record), EventLog(path / layout.EVENTS, record)
         self._is_announced = False
+        self._live_texts: dict[tuple[str, str], str] = {}  # the printed failures by arm and SQLSTATE; never stored
         self._lock = threading.RLock()  # several threads may execute blocks of the same run
 
     def __reduce__(self) -> tuple[Any, ...]:

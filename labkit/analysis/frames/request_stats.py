@@ -137,7 +137,8 @@ def errors(run: Run) -> pd.DataFrame:
     - workload, arm, sqlstate (str). Codes that begin with LK come from the load generator: LK003 is a wrong response,
       and LK503 is an HTTP status from a service.
     - requests (int).
-    - message (str): the first message with this SQLSTATE; "" if none was recorded.
+    - message (str): the first message with this SQLSTATE; "" if none was recorded. It omits your API's response and
+      the text of RAISE, which the load prints instead.
     """
     rows = []
     for workload, arm, blocks in group_blocks_by_workload_and_arm(run):

@@ -247,10 +247,10 @@ def describe_most_common_error(blocks: Sequence[LoadBlock], ignored: Counter[str
 
 
 def omit_response_body(message: str) -> str:
-    """Remove the quoted body from the message of a failed API request. Keep a redirect's target and other messages."""
+    """Remove the body that runs up to 0.14.0 quote for a failed API request. Keep a redirect and other messages."""
     if (match := re.match(r"(.*?HTTP status \d+, first for .+?): (.*)", message, re.DOTALL)) is None:
         return message
-    diagnosis = re.match(r"a redirect to .*|the text of expect_body is missing", match[2])
+    diagnosis = re.match(r"a redirect\b.*|the text of expect_body is missing", match[2])
     return f"{match[1]}: {diagnosis[0]}" if diagnosis else match[1]
 
 

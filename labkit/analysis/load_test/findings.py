@@ -58,7 +58,7 @@ def tabulate_audits(run: Run) -> pd.DataFrame:
 
 
 def tabulate_errors(run: Run) -> pd.DataFrame:
-    """Tabulate the failed requests. For an API, the response bodies get the width of the table."""
+    """Tabulate the failed requests. For an API, the messages get the width of the table."""
     if not request_stats.is_api_load(run) or (failures := frames.errors(run)).empty:
         return tables.errors(run)
     counts = [f"{row.requests:,} × {row.sqlstate}" for row in iter_rows(failures)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 
 from labkit._internal.names import API
 from labkit._internal.number_formatting import (
@@ -31,6 +32,10 @@ _RESPONSE_BODIES = FollowUp(
     answer="`labkit.frames.errors(run)` has one response body for each status.",
     section="Operations and errors",
 )
+_PRINTED_RESPONSES = _RESPONSE_BODIES.with_changes(
+    answer="The load printed one response for each status, but stored none. A request's `send()` returns another."
+)
+_HTTP_STATUS = re.compile(r"LK[2-5]\d\d")
 
 
 def summarize_run(run: Run) -> Answer:
@@ -82,12 +87,19 @@ def _summarize_single_target(run: Run) -> Answer:
         short=f"{load.workload} on {arm_label(load.arm)}: {rate}, p99 {p99}",
         setup=read_load_summary.describe_load(run),
         rows=tuple(rows),
-        next=(_RESPONSE_BODIES,)
-        if any(omit_response_body(text) != text for text in frames.errors(run)["message"])
-        else (),
+        next=_point_to_responses(run),
         # After a cluster operation, such as a kill, omit the warnings that assume a steady state.
         doubts=tuple(caveats.warn_about_busy_generator(run) if operations_text else caveats.collect_load_warnings(run)),
     )
+
+
+def _point_to_responses(run: Run) -> tuple[FollowUp, ...]:
+    """Say where the responses to failed requests are. Runs up to 0.14.0 store them."""
+    failures = frames.errors(run)
+    if any(omit_response_body(text) != text for text in failures["message"]):
+        return (_RESPONSE_BODIES,)
+    has_response = is_api_load(run) and any(_HTTP_STATUS.fullmatch(code) for code in failures["sqlstate"])
+    return (_PRINTED_RESPONSES,) if has_response else ()
 
 
 def _describe_load_without_successes(rate: str, requests: int) -> str:

@@ -14,6 +14,7 @@ from labkit._internal.number_formatting import (
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.analysis import frames
 from labkit.analysis.frames.observed_facts import list_run_facts
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.errors import BadInput, Declined
 from labkit.kit.backend import capacity
 from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
@@ -37,7 +38,10 @@ def check_requests(run: Run) -> None:
     errors = frames.errors(run)
     wrong = errors.loc[[is_wrong_request(code) for code in errors["sqlstate"]]]
     if wrong["requests"].sum() > _MAX_WRONG_SHARE * run.table()["requests"].sum():
-        problems = [f"{row.workload}: {row.requests:,} requests got {row.message}" for row in wrong.itertuples()]
+        problems = [
+            f"{row.workload}: {row.requests:,} requests got {run._live_texts.get((row.arm, row.sqlstate), row.message)}"
+            for row in iter_rows(wrong)
+        ]
         unauthorized = int(wrong.loc[wrong["sqlstate"] == _UNAUTHORIZED, "requests"].sum())
         if expiry := _describe_token_expiry(run, unauthorized):
             raise BadInput([*problems, expiry], subject="requests", remedy=_PROLONG_TOKEN)

@@ -35,6 +35,7 @@ _PROBE_TIMEOUT_S = 1.5
 _LOOKUP_INTERVAL_S = 0.25
 _REFUSING_ADDRESS = ("127.0.0.1", 0)
 _MAX_BUFFERED_MIB = 1024
+_REDIRECT_STATUSES = (301, 302, 303, 307, 308)
 
 
 class ApiTransport:
@@ -49,7 +50,7 @@ class ApiTransport:
         """The connections that have kept more than 1 MiB of a body."""
         self.follower: _ContainerFollower | None = None
         self.quoted_statuses: set[int] = set()
-        """The failure statuses for which a response body has been quoted in this block."""
+        """The failure statuses for which a response body has been quoted."""
         self.rejected_writes_ns: list[int] = []  # see `report_acknowledged_writes`
         self.closing_statuses: set[int] = set(range(500, 600)) if workload.writes else set()
         """The statuses after which the server may close the connection without notice, which would lose a write.
@@ -254,19 +255,27 @@ class ApiConnection(BaseHttpConnection):
 
     def classify_failure(self, result: HttpResponse, now: int) -> RequestFailure:  # noqa: ARG002
         """Report an unexpected status or body. A write may have committed, unless it got a 4xx status."""
-        request, status, text = self._request, result.code, ""
-        if status not in self._transport.quoted_statuses:  # Only the first message of each status is stored.
+        request, status, live_text = self._request, result.code, ""
+        # A body or a redirect's target may repeat the request in any encoding, or show other rows. Store neither.
+        text = f"HTTP status {status}, first for {request.name}"
+        if status not in self._transport.quoted_statuses:
             self._transport.quoted_statuses.add(status)
-            _, _, row, number = self.parameters
-            secrets = request.template.list_secrets([row], number)
-            headers = {name.lower(): value for name, value in parse_headers(self._last_head) or ()}
-            location = headers.get(b"location", b"").decode(errors="replace")
-            lacks_text = status in request.expected_statuses
-            body = excerpt_response(status, location, result.body, secrets, lacks_text=lacks_text)
-            text = f"HTTP status {status}, first for {request.name}: {body or 'no body'}"
+            live_text = f"{text}: {self._excerpt_response(result) or 'no body'}"
+        if status in request.expected_statuses:
+            text += ": the text of expect_body is missing"
+        elif status in _REDIRECT_STATUSES:
+            text += ": a redirect, which labkit does not follow"
         is_rejected = 400 <= status < 500 and status != 408
         outcome = records.UNKNOWN if request.writes and not is_rejected else records.FAIL
-        return RequestFailure(f"LK{status}", text, outcome=outcome)
+        return RequestFailure(f"LK{status}", text, outcome=outcome, live_text=live_text)
+
+    def _excerpt_response(self, response: HttpResponse) -> str:
+        _, _, row, number = self.parameters
+        secrets = self._request.template.list_secrets([row], number)
+        headers = {name.lower(): value for name, value in parse_headers(self._last_head) or ()}
+        location = headers.get(b"location", b"").decode(errors="replace")
+        lacks_text = response.code in self._request.expected_statuses
+        return excerpt_response(response.code, location, response.body, secrets, lacks_text=lacks_text)
 
 
 def _raise_if_blocked(call: Callable[..., Any]) -> Callable[..., Any]:

@@ -14,7 +14,9 @@ from typing import Any, Protocol, Self, runtime_checkable
 import numpy as np
 import numpy.typing as npt
 
-from labkit._internal.progress import Progress
+from labkit._internal.error_text import escape_control_characters
+from labkit._internal.progress import Progress, print_to_stderr
+from labkit._internal.secret_masking import redact_passwords
 from labkit.loadgen.generator.arrivals import Arrivals, OpenLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool, LoadInterrupted
 from labkit.loadgen.generator.interleaving import Turn, run_turn
@@ -38,6 +40,7 @@ from labkit.results.schema import (
 from labkit.results.store import Run
 
 _KEYS_PER_BLOCK = 10**12
+_MAX_FAILURE_CHARS = 500
 _TURN_RAMP_UP_NS = 20_000_000  # after this time, all connections of a turn are busy
 _BACKEND_RAMP_UP_NS = 100_000_000  # after this time, a backend has also used up the CPU quota left from its rest
 _MAX_WARMUP_SHARE_OF_TIMEOUT = 0.9  # a longer warm-up would hide the timeouts of the first requests
@@ -246,6 +249,7 @@ class BlockRunner:
         except LoadInterrupted as interrupt:
             if interrupt.results:
                 run.record_blocks(build_block_record(run, spec, cell, interrupt.results, **extra))
+                _print_unstored_failures(run, cell.arm, interrupt.results)
             raise
         finally:
             if spec.stop_file is not None:
@@ -259,9 +263,20 @@ class BlockRunner:
             client_write_log.move_write_log_to_table(spec.write_log, run, block_number)
         block = build_block_record(run, spec, cell, shards, **extra)
         run.record_blocks(block)
+        _print_unstored_failures(run, cell.arm, shards)
         if self.live and not live:
             self.live.add_short_block(block)
         return block
+
+
+def _print_unstored_failures(run: Run, arm: str, shards: Sequence[LoadStats]) -> None:
+    """Print the responses and error texts that the run omits, once for each arm and SQLSTATE."""
+    for shard in shards:
+        for sqlstate, text in shard._live_texts.items():
+            if (arm, sqlstate) not in run._live_texts:
+                line = escape_control_characters(redact_passwords(" ".join(text.split())))[:_MAX_FAILURE_CHARS]
+                run._live_texts[arm, sqlstate] = line
+                print_to_stderr(f"A request failed on {line}")
 
 
 def _estimate_ramp_up_ns(turn: ScheduledBlock[TargetProvider]) -> int:

@@ -43,7 +43,7 @@ class RequestNotSent(Exception):
 
 
 class RequestFailure(NamedTuple):
-    """The reason why a request did not succeed."""
+    """The reason why a request did not succeed. The run stores `text`, so it must hold no users' data."""
 
     sqlstate: str
     text: str
@@ -51,6 +51,13 @@ class RequestFailure(NamedTuple):
     outcome: int = records.FAIL
     connection_lost: bool = False
     """Whether the connection is broken."""
+    live_text: str = ""
+    """The message in full, if `text` omits a response or the text of RAISE. It is printed, and never stored."""
+
+    def with_location(self, location: str) -> RequestFailure:
+        """Return a copy whose messages begin with a position in a script."""
+        live_text = self.live_text and f"{location}: {self.live_text}"
+        return self._replace(text=f"{location}: {self.text}", live_text=live_text)
 
 
 class ConnectionSlot(ABC):

@@ -114,6 +114,7 @@ class LoadEngine:
         self._outstanding = 0
         self._sqlstates: Counter[str] = Counter()
         self._problems: dict[str, str] = {}
+        self._live_texts: dict[str, str] = {}
         self._stopped = self._is_draining = False
         self._has_lost_connection = False  # since the last tick
         self._cut_short = self._resets = 0
@@ -173,7 +174,7 @@ class LoadEngine:
         self._recorder.flush()
         connections = sum(len(pool.slots) for pool in self._pools)
         port_errors, closing_responses, resets = self._take_connection_counts()
-        return LoadStats(
+        stats = LoadStats(
             from_ns=self._start_ns - epoch,
             warm_until_ns=warmup_end_ns - epoch,
             to_ns=self._to - epoch,
@@ -195,6 +196,8 @@ class LoadEngine:
             closing_responses=closing_responses,
             resets=resets,
         )
+        stats._live_texts = self._live_texts
+        return stats
 
     def _take_write_log_cost(self) -> WriteLogCost:
         return WriteLogCost() if self._write_log is None else self._write_log.take_cost()
@@ -604,7 +607,9 @@ class LoadEngine:
         failure = slot.classify_failure(result, now)
         if failure is None:
             return False
-        sqlstate, text, rows, outcome, lost = failure
+        sqlstate, text, rows, outcome, lost, live_text = failure
+        if live_text and sqlstate not in self._live_texts:
+            self._live_texts[sqlstate] = f"{self._names[slot.node]}: {live_text}"
         if lost:
             self._drop_connection(slot, sqlstate, text, now)
             return True

@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 import numpy as np
 from psycopg import OperationalError, pq
 
-from labkit._internal.log_values import omit_values_from_error
+from labkit._internal.log_values import describe_raise, omit_values_from_error
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import CONNECTION_ERRORS, ConnectionSlot, RequestFailure
 from labkit.loadgen.generator.query_cancellation import QueryCanceller, is_query_in_flight
@@ -282,6 +282,8 @@ class PostgresConnection(ConnectionSlot):
         message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY)
         text = message.decode(errors="replace") if message else _decode_error_message(result)
         is_lost = severity != b"ERROR" or not self._is_usable
+        if raised := _describe_raise(result):
+            return RequestFailure(sqlstate, raised, connection_lost=is_lost, live_text=text)
         return RequestFailure(sqlstate, omit_values_from_error(text), connection_lost=is_lost)
 
     def disconnect(self) -> None:
@@ -325,10 +327,16 @@ class PostgresConnection(ConnectionSlot):
     def _on_notice(self, notice: pq.abc.PGresult) -> None:
         severity = notice.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED)
         if severity == b"WARNING":
-            self.warning = omit_values_from_error(_decode_error_message(notice))
+            self.warning = _describe_raise(notice) or omit_values_from_error(_decode_error_message(notice))
         elif severity == b"FATAL":
             # The server is closing this idle connection, for example after idle_session_timeout. Stop using it.
             self.expires_ns = 0
+
+
+def _describe_raise(result: pq.abc.PGresult) -> str:
+    source_function = result.error_field(pq.DiagnosticField.SOURCE_FUNCTION) or b""
+    context = result.error_field(pq.DiagnosticField.CONTEXT) or b""
+    return describe_raise(source_function.decode(errors="replace"), context.decode(errors="replace"))
 
 
 def _decode_error_message(source: pq.abc.PGconn | pq.abc.PGresult) -> str:

@@ -12,9 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import RequestFailure
-from labkit.loadgen.generator.script_connection import ScriptConnection
+from labkit.loadgen.generator.script_connection import ScriptConnection, describe_script_error
 from labkit.loadgen.generator.script_steps import AssignmentStep, CompiledScript, Result, StatementStep, Values
 from labkit.loadgen.generator.wire_protocol import EncodedRequest, encode_in_batches
 from labkit.loadgen.workloads.script.evaluation import Variables
@@ -87,7 +86,7 @@ class _ScriptSampler:
                 assign(variables)
         except ScriptError as error:
             location = self._script.format_location(self._assignments.index(assign))
-            failure = RequestFailure(records.SCRIPT_ERROR, f"{location}: {error}")
+            failure = describe_script_error(error).with_location(location)
             return failure, None, self._script.number + 1, self._statements[0].prepared, b"", b"", None
         self._sampled.append(variables)
         return None

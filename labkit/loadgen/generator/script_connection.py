@@ -292,7 +292,7 @@ class ScriptConnection(PostgresConnection):
             while (next_index := steps[index].execute(self)) >= 0:
                 index = next_index
         except ScriptError as error:
-            self._fail_script(RequestFailure(records.SCRIPT_ERROR, f"{self._compiled.format_location(index)}: {error}"))
+            self._fail_script(describe_script_error(error).with_location(self._compiled.format_location(index)))
         else:
             self._step_index = ~next_index
         if self.flush():
@@ -310,7 +310,7 @@ class ScriptConnection(PostgresConnection):
 
     def _describe_error(self, result: pq.abc.PGresult | None, step: StatementStep) -> RequestFailure | None:
         failure = super().classify_failure(result, 0)
-        return failure and failure._replace(text=f"{step.where}: {failure.text}")
+        return failure and failure.with_location(step.where)
 
     def _fail_script(self, failure: RequestFailure) -> None:
         """Fail the script, and roll back its open transaction."""
@@ -333,3 +333,10 @@ class ScriptConnection(PostgresConnection):
         result.ntuples, result.failure = self.earlier_rows, self._failure
         result.status = 0 if self._failure is None else _FATAL_ERROR
         self.earlier_rows, self._failure = 0, None
+
+
+def describe_script_error(error: ScriptError) -> RequestFailure:
+    """Return the failure of a script whose expression could not be evaluated."""
+    if error.without_value:
+        return RequestFailure(records.SCRIPT_ERROR, error.without_value, live_text=str(error))
+    return RequestFailure(records.SCRIPT_ERROR, str(error))

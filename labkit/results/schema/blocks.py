@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, PrivateAttr, model_validator
 
 from labkit._internal.names import Policy
 from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
@@ -212,6 +212,13 @@ class LoadStats(StoredModel):
     clock_offset_ns: int = 0  # how far the generator's clock is ahead of ours; recorded times are already corrected
     clock_bound_ns: int = 0  # the maximum error of `clock_offset_ns`
     reported: GeneratorSummary | None = None  # the totals from a generator, such as k6, without per-request records
+    # The full text of the `problems` that omit users' data. It reaches the caller, but pydantic never serializes it.
+    _live_texts: dict[str, str] = PrivateAttr(default_factory=dict)
+
+    def with_changes(self, **changes: Any) -> Self:
+        changed = super().with_changes(**changes)
+        changed._live_texts = self._live_texts
+        return changed
 
     @property
     def measured_s(self) -> float:

@@ -70,7 +70,7 @@ def test_results_are_per_request_name_and_n_is_unique_across_processes_and_loads
     assert labkit.plots.side_by_side(runs, ["throughput", "latency", "cpu"]).axes
 
 
-def test_failures_are_grouped_by_status_and_no_write_is_repeated(cluster: Cluster, server: ApiServer) -> None:
+def test_failures_are_grouped_by_status_and_no_write_is_repeated(cluster: Cluster, server: ApiServer, capsys) -> None:
     api = labkit.http(server.url).login("/login", json={"password": PASSWORD}, token="data.jwt")
     body = {"number": "{n}", "password": PASSWORD, "markup": "<img src=echoed>"}
     expected = {
@@ -95,14 +95,14 @@ def test_failures_are_grouped_by_status_and_no_write_is_repeated(cluster: Cluste
     assert len(set(bodies)) == len(bodies)
     assert run.table()["errors"].sum() == labkit.frames.errors(run)["requests"].sum()
     summary, report = str(run.answer), run.report().read_text(encoding="utf-8")
+    printed = capsys.readouterr().err
     for status in (500, 409, 503):
         assert f"HTTP status {status}" in summary
-        assert any(f"you sent /status/{status}" in cell.partition("</td>")[0] for cell in report.split("<td")[1:])
-    assert "you sent" not in summary
-    assert "<img src=echoed>" not in report
+        assert any(f"HTTP status {status}" in cell.partition("</td>")[0] for cell in report.split("<td")[1:])
+        assert f"you sent /status/{status}" in printed
     stored = b"".join(path.read_bytes() for path in run.path.rglob("*") if path.is_file())
-    assert b"hunter2" not in stored
-    assert TOKEN.encode() not in stored
+    assert b"you sent" not in stored
+    assert not [secret for secret in ("hunter2", TOKEN) if secret.encode() in stored or secret in printed]
     check_request_plots_match_table(run)
 
 
@@ -214,7 +214,7 @@ def test_a_kill_explains_5xx_errors_and_a_load_starts_while_the_primary_is_down(
     assert "hunter2" not in log, "a later run cannot recognize the password of the first"
 
 
-def test_cookies_forms_and_body_checks_work_in_several_processes(cluster: Cluster, server: ApiServer) -> None:
+def test_cookies_forms_and_body_checks_work_in_several_processes(cluster: Cluster, server: ApiServer, capsys) -> None:
     server.responses = {
         "/session": (303, b"", ["Set-Cookie: sid=c00kie%3Avalue", "Location: /"]),
         "/user/1": (200, gzip.compress(b"user 1"), ["Content-Encoding: gzip"]),
@@ -239,8 +239,9 @@ def test_cookies_forms_and_body_checks_work_in_several_processes(cluster: Cluste
     login, *requests = server.received
     assert (login.path, "Cookie" in login.headers) == ("/session", False)
     assert {request.headers["Cookie"] for request in requests} == {"sid=c00kie%3Avalue"}
-    messages = " ".join(labkit.frames.errors(load.run)["message"])
-    assert "/new?ticket=***" in messages
-    assert "expired: *** ***" in messages
+    printed = capsys.readouterr().err
+    assert "/new?ticket=***" in printed
+    assert "expired: *** ***" in printed
+    assert all(words in str(load.run.answer) for words in ("a redirect", "expect_body is missing"))
     stored = b"".join(path.read_bytes() for path in load.run.path.rglob("*") if path.is_file())
     assert not [secret for secret in ("hunter2", "c00kie", TOKEN) if secret.encode() in stored]

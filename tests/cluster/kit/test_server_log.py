@@ -64,7 +64,7 @@ def test_run_log_is_on_the_run_time_axis_under_any_prefix_and_zone(make_cluster:
     run = labkit.open_run(recording.run.path)
     log = run.log()
     assert list(log) == ["second", "node", "level", "message"]
-    marks = log.loc[log["message"].str.startswith("mark"), "second"] * 1e9 + run.blocks[0].from_ns
+    marks = log.loc[log["message"].str.contains("at RAISE"), "second"] * 1e9 + run.blocks[0].from_ns
     assert len(marks) == 3
     for mark_ns, (from_ns, to_ns) in zip(marks[:2], spans_ns, strict=False):
         assert from_ns - 5e7 <= mark_ns <= to_ns + 5e7
@@ -107,10 +107,15 @@ def test_run_stores_no_rows_keys_parameters_or_literals_but_node_log_has_them(ma
 
 def test_large_log_keeps_its_beginning_and_end_and_warns(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_recorder, "MAX_BYTES_PER_NODE", 20_000)
-    with labkit.record(cluster) as recording:
-        cluster.primary().sql("DO $$BEGIN FOR i IN 1..2000 LOOP RAISE LOG 'line %', i; END LOOP; END$$")
+    lines = "RAISE LOG '%', repeat(E'private\\n', 100);\n" * 2000  # The cut is inside such a message.
+    create = f"CREATE FUNCTION pg_temp.log_lines() RETURNS void LANGUAGE plpgsql AS $$BEGIN {lines}END$$"
+    with labkit.record(cluster) as recording, cluster.primary().connect() as connection:
+        connection.execute(create)
+        connection.execute("SELECT pg_temp.log_lines()")
     with pytest.warns(UserWarning, match="truncated"):
-        numbers = recording.run.log()["message"].str.extract(r"^line (\d+)")[0].dropna().astype(int)
+        messages = recording.run.log()["message"]
+    assert not messages.str.contains("private").any()
+    numbers = messages.str.extract(r"line (\d+) at RAISE")[0].dropna().astype(int)
     assert (numbers.iloc[0], numbers.iloc[-1]) == (1, 2000)
     assert len(numbers) < 200
 

@@ -28,6 +28,16 @@ PREFIX = "2026-01-05 10:00:00.123 UTC [71] "
             f'ERROR:  syntax error at or near "…"\n{PREFIX}STATEMENT:  …\n'
             f"{PREFIX}ERROR:  division by zero\n{PREFIX}STATEMENT:  SELECT a / b",
         ),
+        (
+            f"FEHLER:  Ann\n\tLee\n{PREFIX}TIPP:  Ann\n{PREFIX}ZUSAMMENHANG:  PL/pgSQL-Funktion f() Zeile 2 bei RAISE\n"
+            f"{PREFIX}LOG:  checkpoint starting",
+            f"FEHLER:  the text of RAISE is not stored\n{PREFIX}TIPP:  …\n"
+            f"{PREFIX}ZUSAMMENHANG:  PL/pgSQL-Funktion f() Zeile 2 bei RAISE\n{PREFIX}LOG:  checkpoint starting",
+        ),
+        (
+            f'DETAIL:  Ann\n{PREFIX}CONTEXT:  PL/Python function "f"',
+            f'DETAIL:  …\n{PREFIX}CONTEXT:  PL/Python function "f"',
+        ),
         ("DETAIL:  Parameters: $1 = 'a''b (', $2 = 'c)'", "DETAIL:  Parameters: $1 = '…'"),
         ('CONTEXT:  COPY t, line 2: "1\tAnn "x""', 'CONTEXT:  COPY t, line 2: "…"'),
         ("STATEMENT:  SELECT $a$Ann$a$, E'\\'Ann' /* Ann */ -- Ann", "STATEMENT:  SELECT '…', '…' /* … */ -- …"),
@@ -53,6 +63,7 @@ def test_values_are_omitted_from_a_log(logged, stored):
         f'{PREFIX}STATEMENT:  START_REPLICATION SLOT "pg2" 0/3000000 TIMELINE 1',
         f'{PREFIX}ERROR:  column "emial" does not exist\n{PREFIX}STATEMENT:  SELECT "emial" FROM "Users"',
         f'{PREFIX}ERROR:  column "emial" of relation "users" does not exist',
+        f"{PREFIX}ERROR:  division by zero\n{PREFIX}CONTEXT:  PL/pgSQL function raise_pay() line 2 at RETURN",
         f'{PREFIX}HINT:  Perhaps you meant to reference the column "users.email".',
         "2026-01-05 10:00:00,123 INFO: no action. I am (pg1), the leader with the lock 'a'",
     ],

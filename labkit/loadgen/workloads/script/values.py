@@ -27,6 +27,11 @@ _EXACT_KEYWORDS = {"on": True, "off": False, "of": False, "null": None}
 class ScriptError(Exception):
     """A run-time error in an expression or command, which ends the current run of the script."""
 
+    def __init__(self, message: str, without_value: str = "") -> None:
+        """`without_value` is what a run stores if `message` quotes a value, which may come from the user's rows."""
+        super().__init__(message)
+        self.without_value = without_value
+
 
 def parse_value(text: str) -> Value:
     """Convert a string from `-D` or \\gset to NULL, a boolean or a number. Raises ScriptError."""
@@ -40,7 +45,9 @@ def parse_value(text: str) -> Value:
     try:
         return float(text.replace("_", "?"))  # float() would accept 1_000, which pgbench rejects
     except ValueError:
-        raise ScriptError(f"{text!r} is neither a number nor a boolean") from None
+        raise ScriptError(
+            f"{text!r} is neither a number nor a boolean", "a text is neither a number nor a boolean"
+        ) from None
 
 
 def encode_parameter(value: Value) -> bytes | None:
@@ -65,7 +72,7 @@ def check_int64(number: int, what: str) -> int:
     """Return `number`. Raises ScriptError if it does not fit into a signed 64-bit integer."""
     if INT64_MIN <= number <= INT64_MAX:
         return number
-    raise ScriptError(f"{what} is out of range for a bigint")
+    raise ScriptError(f"{what} is out of range for a bigint", "a number is out of range for a bigint")
 
 
 def _wrap_to_int64(number: int) -> int:
@@ -81,7 +88,8 @@ def get_type_name(value: Value) -> str:
 def to_boolean(value: Value) -> bool:
     if isinstance(value, bool):
         return value
-    raise ScriptError(f"a boolean is needed, not the {get_type_name(value)} {value}")
+    problem = f"a boolean is needed, not the {get_type_name(value)}"
+    raise ScriptError(f"{problem} {value}", f"{problem} …")
 
 
 def to_integer(value: Value) -> int:
@@ -90,8 +98,11 @@ def to_integer(value: Value) -> int:
     if isinstance(value, float):
         if math.isfinite(value) and INT64_MIN <= (nearest := round(value)) <= INT64_MAX:
             return nearest
-        raise ScriptError(f"the double {value:g} does not fit into a bigint")
-    raise ScriptError(f"a number is needed, not {'null' if value is None else f'the {get_type_name(value)} {value}'}")
+        raise ScriptError(f"the double {value:g} does not fit into a bigint", "a double does not fit into a bigint")
+    if value is None:
+        raise ScriptError("a number is needed, not null")
+    problem = f"a number is needed, not the {get_type_name(value)}"
+    raise ScriptError(f"{problem} {value}", f"{problem} …")
 
 
 def to_double(value: Value) -> float:
