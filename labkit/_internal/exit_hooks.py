@@ -1,4 +1,4 @@
-"""Callbacks that stop a running load when Python exits.
+"""Callbacks that stop a running load, or end a with-block that was left open, when Python exits.
 
 `atexit` is too late for this: Python first waits for its threads and process pools, and a load never ends on its own.
 Only the private `threading._register_atexit` runs earlier. That function cannot unregister a callback, and would keep a
@@ -25,7 +25,7 @@ def register(callback: Callable[[], object]) -> None:
     # pools first, and add our hook on every call, in case the program has since imported another kind of executor.
     importlib.import_module("concurrent.futures.process")
     importlib.import_module("concurrent.futures.thread")
-    getattr(threading, "_register_atexit", atexit.register)(_run_callbacks)
+    getattr(threading, "_register_atexit", atexit.register)(run_callbacks)
     _callbacks.append(callback)
 
 
@@ -35,7 +35,8 @@ def unregister(callback: Callable[[], object]) -> None:
         _callbacks.remove(callback)
 
 
-def _run_callbacks() -> None:
+def run_callbacks() -> None:
+    """Call and remove every callback, the newest first."""
     with contextlib.ExitStack() as stack:  # runs every callback, even if one raises
         while _callbacks:
             stack.callback(_callbacks.pop(0))

@@ -6,6 +6,9 @@ Inside `raise_on_sigterm()`, SIGTERM raises Terminated in the main thread. Termi
 that cleans up after Ctrl-C also does so after SIGTERM. Later signals are ignored, because they would interrupt the
 cleanup. Outside such a block, SIGTERM calls `run_cleanups` and then ends the process.
 
+The process ends with the outermost such block, so a with-block that changes a server around the user's code must be one
+too. Declare it with `restoring_block`.
+
 The handler is installed only while the main thread has a block open or a cleanup is registered, and a forked child does
 not inherit it. Unlike the default action, a Python handler cannot end a process that is busy in compiled code.
 A program that has its own SIGTERM handler keeps it and is not affected.
@@ -14,13 +17,18 @@ A program that has its own SIGTERM handler keeps it and is not affected.
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import signal
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from types import FrameType
+from typing import Any
+
+from labkit._internal import exit_hooks, progress
 
 
 class Terminated(KeyboardInterrupt):
@@ -103,6 +111,41 @@ def defer_interrupts() -> Iterator[None]:
                     replaced.callback(restore, number, handler)
                     signal.signal(number, received.__setitem__)
         yield
+
+
+def restoring_block[**P, T](generator: Callable[P, Iterator[T]]) -> Callable[P, contextlib.AbstractContextManager[T]]:
+    """Decorate like `contextlib.contextmanager`, for a with-block that makes a change and has to undo it.
+
+    SIGTERM raises Terminated in the block's body, and waits for the code before and after the `yield`. If the main
+    thread leaves the block open, as an ExitStack across notebook cells does, it ends as failed when Python exits.
+    """
+
+    @contextlib.contextmanager
+    @functools.wraps(generator)
+    def open_block(*args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        block = contextlib.contextmanager(generator)(*args, **kwargs)
+        with contextlib.ExitStack() as stack:
+            with defer_sigterm():
+                stack.enter_context(raise_on_sigterm())
+                if _is_main_thread():  # Python waits for any other thread to leave its block
+                    abandon = functools.partial(stack.__exit__, SystemExit, SystemExit(), None)
+                    exit_hooks.register(abandon)
+                    stack.callback(exit_hooks.unregister, abandon)
+                value = block.__enter__()
+                stack.push(functools.partial(_leave_block, block))
+            yield value
+
+    return open_block
+
+
+def _leave_block(block: contextlib.AbstractContextManager[object], *error: Any) -> bool | None:
+    with defer_sigterm():
+        try:
+            return block.__exit__(*error)
+        except Exception:
+            if _state.raised or _state.is_pending:  # The process will end before Python reports the failed undo.
+                traceback.print_exc()
+            raise
 
 
 def register_cleanup(cleanup: Callable[[str], object]) -> None:
@@ -197,7 +240,15 @@ def _raise_or_exit() -> None:
         _exit_by_sigterm()
     elif not _state.raised:
         _state.raised = True
+        if (shell := progress.get_kernel_shell()) and (loop := getattr(shell.kernel, "io_loop", None)):
+            loop.add_callback(_end_open_blocks)  # runs once the current cell has ended
         raise Terminated
+
+
+def _end_open_blocks() -> None:
+    """End the blocks and loads of earlier cells, and so the process. A Jupyter kernel would survive Terminated."""
+    if _state.raised:
+        exit_hooks.run_callbacks()
 
 
 def _exit_by_sigterm() -> None:

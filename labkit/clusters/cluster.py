@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from labkit._internal import interrupts
 from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import log, log_notice
@@ -591,7 +592,7 @@ class Cluster:
             self._check_may_be_changed(Operation.SWITCH_WAL)
         archiving.wait_for_archive(self.primary(), deadline_s)
 
-    @contextlib.contextmanager
+    @interrupts.restoring_block
     def cpu_quota(self, cpus: float) -> Iterator[None]:
         """Give every node the same CPU quota during a with-block, as if each had a small machine of its own.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 
+from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
 from labkit.clusters import sync_replication
 from labkit.clusters.node import Node
@@ -17,7 +18,7 @@ def is_asynchronous(primary: Node) -> bool:
         return sync_replication.read_sync_setting(connection).mode == "off"
 
 
-@contextlib.contextmanager
+@interrupts.restoring_block
 def disconnect_replicas(primary: Node, replicas: Sequence[Node]) -> Iterator[None]:
     """Disconnect replicas, and reconnect them only if the with-block fails. See `Cluster.disconnect`."""
     with contextlib.ExitStack() as at_end, contextlib.ExitStack() as on_failure:

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
+from labkit._internal import interrupts
 from labkit.clusters.capabilities import Isolatable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -38,10 +39,14 @@ def hide_partitioned_nodes(cluster: Cluster) -> Cluster:
     return view
 
 
-@contextlib.contextmanager
-def freeze_partitioned_nodes(cluster: Cluster) -> Iterator[None]:
+def freeze_partitioned_nodes(cluster: Cluster) -> contextlib.AbstractContextManager[None]:
     """Freeze the processes of the partitioned nodes during the with-block."""
     frozen = [n for n in _list_nodes_behind_blocked_relays(cluster) if n.control.running() and not n.is_frozen()]
+    return _freeze_nodes(frozen) if frozen else contextlib.nullcontext()
+
+
+@interrupts.restoring_block
+def _freeze_nodes(frozen: Sequence[Node]) -> Iterator[None]:
     try:
         for node in frozen:
             node.control.pause()

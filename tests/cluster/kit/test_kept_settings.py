@@ -7,6 +7,7 @@ import sys
 import pytest
 from fixtures.compose_stacks import AWKWARD, running
 from fixtures.optional_programs import needs
+from fixtures.sigterm_jobs import terminate_job
 
 import labkit
 from labkit.clusters import disconnection
@@ -45,13 +46,14 @@ def test_cpu_limits_of_embedded_servers_return_after_an_error(own_cluster):
 
 @needs("docker")
 def test_cpu_limits_of_containers_return_after_an_error(project):
-    def read_limits():
-        containers = [project.container(node.name) for node in stack.nodes]
-        quotas = subprocess.check_output(["docker", "inspect", "--format={{.HostConfig.CpuQuota}}", *containers])
-        return [quota / 100_000 if quota > 0 else None for quota in map(int, quotas.split())]
-
     stack = labkit.compose(project.name)
-    check_quota_is_restored(stack, read_limits)
+    check_quota_is_restored(stack, lambda: read_container_limits(project, stack))
+
+
+def read_container_limits(project, stack):
+    containers = [project.container(node.name) for node in stack.nodes]
+    quotas = subprocess.check_output(["docker", "inspect", "--format={{.HostConfig.CpuQuota}}", *containers])
+    return [quota / 100_000 if quota > 0 else None for quota in map(int, quotas.split())]
 
 
 def read_settings(project):
@@ -73,6 +75,21 @@ def test_settings_return_after_an_error_and_only_the_blocks_replica_is_reconnect
     assert [disconnection.is_disconnected(node) for node in (earlier, later)] == [True, False]
     assert "still in place" not in capsys.readouterr().out
     earlier.reconnect()
+
+
+@needs("docker")
+@pytest.mark.parametrize("body", ["idle", "run_load"])
+def test_limits_settings_and_replicas_return_after_sigterm(project, body):
+    stack, before = labkit.compose(project.name), read_settings(project)
+    terminate_job(f"""
+stack = labkit.compose({project.name!r})
+with stack.cpu_quota(0.5), stack.keep_settings():
+    stack.synchronous("ANY", 1)
+    with stack.disconnect(stack.replicas()[0]):
+        {body}(stack)""")
+    assert read_container_limits(project, stack) == [None] * 3
+    assert read_settings(project) == before
+    assert not any(map(disconnection.is_disconnected, stack.nodes))
 
 
 @needs("docker")

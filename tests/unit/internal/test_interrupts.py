@@ -213,3 +213,78 @@ def test_deferred_interrupt_is_raised_after_the_block_and_is_not_blocked_in_a_ne
     assert exit_codes == [-number]
     assert interrupts.find_interrupt_signal(caught.value) == number
     assert signal.getsignal(signal.SIGINT) is handler
+
+
+RESTORING = """
+import sys
+
+@interrupts.restoring_block
+def change(name, on_entry=int, on_exit=int):
+    on_entry()
+    print("changed", name, flush=True)
+    try:
+        yield
+    finally:
+        on_exit()
+        print("restored", name, flush=True)
+
+def terminate():
+    signal.raise_signal(15)
+"""
+NESTED = ["changed outer", "changed inner", "restored inner", "restored outer"]
+NESTED_PROGRAMS = {
+    "in the body": "with change('outer'), change('inner'): terminate()",
+    "in a load": "with change('outer'), change('inner'), interrupts.raise_on_sigterm(): terminate()",
+    "on entry": "with change('outer'), change('inner', on_entry=terminate): print('the body ran')",
+    "on exit": "with change('outer'), change('inner', on_exit=terminate): pass",
+    "repeated": "with change('outer', on_exit=terminate), change('inner', on_exit=terminate): terminate()",
+    "after Ctrl-C": "with change('outer'), change('inner', on_exit=terminate): signal.raise_signal(2)",
+    "left open": """
+stack = contextlib.ExitStack()
+stack.enter_context(change('outer'))
+stack.enter_context(change('inner'))
+terminate()""",
+    "in a coroutine": """
+import asyncio
+async def main():
+    with change('outer'), change('inner'):
+        threading.Thread(target=os.kill, args=(os.getpid(), 15)).start()
+        await asyncio.sleep(20)
+asyncio.run(main())""",
+}
+
+
+@pytest.mark.parametrize("program", NESTED_PROGRAMS)
+def test_restoring_blocks_end_from_the_inside_out_before_sigterm_ends_the_script(program: str) -> None:
+    done = run_script(f"{RESTORING}\n{NESTED_PROGRAMS[program]}\nprint('it went on')")
+    assert (done.returncode, done.stdout.splitlines()) == (-signal.SIGTERM, NESTED), done.stderr
+
+
+def test_sigterm_waits_for_a_restoring_block_of_another_thread() -> None:
+    program = """
+def work():
+    with change("in a thread"):
+        entered.set()
+        threading.main_thread().join(20)
+
+entered = threading.Event()
+with change("outer"):
+    threading.Thread(target=work).start()
+    entered.wait(20)
+    terminate()
+"""
+    done = run_script(RESTORING + program)
+    assert done.returncode == -signal.SIGTERM, done.stderr
+    assert done.stdout.splitlines()[2:] == ["restored outer", "restored in a thread"]
+
+
+def test_failed_restore_after_sigterm_is_reported_and_the_outer_block_still_restores() -> None:
+    done = run_script(RESTORING + "with change('outer'), change('inner', on_exit=lambda: 1 / 0): terminate()")
+    assert (done.returncode, done.stdout.splitlines()[-1]) == (-signal.SIGTERM, "restored outer")
+    assert "ZeroDivisionError" in done.stderr
+
+
+def test_programs_own_handler_decides_how_a_restoring_block_ends() -> None:
+    program = "signal.signal(15, lambda *_: sys.exit(7))\nwith change('outer'), change('inner'): terminate()"
+    done = run_script(RESTORING + program)
+    assert (done.returncode, done.stdout.splitlines()) == (7, NESTED), done.stderr

@@ -25,7 +25,7 @@ _QUERY = """SELECT lower(name), setting FROM pg_file_settings
 WHERE lower(name) = ANY(%s) AND sourcefile LIKE '%%/postgresql.auto.conf' ORDER BY seqno"""
 
 
-@contextlib.contextmanager
+@interrupts.restoring_block
 def keep_replication_settings(stack: Cluster) -> Iterator[None]:
     """Restore the replication settings after the with-block. See `ComposeCluster.keep_settings`."""
     connected = [node for node in stack.nodes if not disconnection.is_disconnected(node)]
@@ -85,7 +85,7 @@ def _read_auto_conf(node: Node) -> dict[str, str | None]:
         return dict.fromkeys(_NAMES) | dict(connection.execute(_QUERY, [_NAMES]))
 
 
-@contextlib.contextmanager
+@interrupts.restoring_block
 def limit_all_nodes(stack: Cluster, cpus: float) -> Iterator[None]:
     """Give each node the same CPU limit during the with-block. Raises ClusterError, after restoring the limits."""
     controls = [get_control(node) for node in stack.nodes]

@@ -1,0 +1,68 @@
+"""With-blocks undo their changes to embedded servers before SIGTERM ends a script or a kernel."""
+
+import signal
+
+import pytest
+from fixtures.command_line import HANG_DEADLINE_S
+from fixtures.sigterm_jobs import terminate_job
+from jupyter_client.manager import start_new_kernel
+
+from labkit.clusters import disconnection
+from labkit.clusters.waiting import wait_until
+
+pytestmark = pytest.mark.usefixtures("lab_data")
+OPEN_CLUSTER = "cluster = labkit.up('own', replicas=1)"
+
+
+@pytest.fixture
+def pair(make_cluster):
+    return make_cluster(replicas=1)
+
+
+def assert_replica_streams(cluster):
+    assert not disconnection.is_disconnected(cluster.node("pg2"))
+    cluster.wait_streaming()
+
+
+@pytest.mark.parametrize("body", ["idle", "run_load"])
+def test_disconnected_replica_is_reconnected(pair, body):
+    terminate_job(f"{OPEN_CLUSTER}\nwith cluster.disconnect('pg2'): {body}(cluster)")
+    assert_replica_streams(pair)
+
+
+def test_failover_by_steps_resumes_the_partitioned_node_that_it_froze(pair):
+    terminate_job(f"""{OPEN_CLUSTER}
+cluster.partition("pg1")
+with contextlib.closing(labkit.FailoverSteps(cluster, cluster.node("pg1"))):
+    assert cluster.node("pg1").is_frozen()
+    idle()""")
+    assert not pair.node("pg1").is_frozen()
+
+
+def test_temporary_cluster_is_deleted(provider):
+    before = provider.list_cluster_names()
+    terminate_job("with labkit.cluster(replicas=0) as cluster: run_load(cluster)")
+    wait_until(lambda: provider.list_cluster_names() == before, HANG_DEADLINE_S, "the cluster's deletion")
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_block_of_an_earlier_cell_ends_with_the_kernel(pair, is_busy):
+    manager, client = start_new_kernel()
+    kernel = manager.provisioner.process
+    try:
+        client.execute_interactive(
+            f"import contextlib, signal, labkit\n{OPEN_CLUSTER}\n"
+            "(stack := contextlib.ExitStack()).enter_context(cluster.disconnect('pg2'))",
+            timeout=HANG_DEADLINE_S,
+        )
+        assert disconnection.is_disconnected(pair.node("pg2"))
+        if is_busy:
+            client.execute("signal.raise_signal(signal.SIGTERM)")
+        else:
+            kernel.terminate()
+            client.kernel_info()  # wakes an event loop that received the signal just before it blocked
+        assert kernel.wait(120) == -signal.SIGTERM
+    finally:
+        client.stop_channels()
+        manager.shutdown_kernel(now=True)
+    assert_replica_streams(pair)
