@@ -56,11 +56,12 @@ def test_lab_1_moves_the_load_to_the_replicas(request, execution, provider):
     finding, conditions, evidence = split_report(check_hand_in(folder / "out.ipynb", figures - 1))
     assert all(fact in conditions for fact in ("| 5,000 |", "| 20 |", provider, "PostgreSQL 1", labkit.__version__))
     assert not re.search(r"\btargets?\b|one user|_lsn", conditions + evidence)
-    assert all(words in finding for words in ("reads moved", "<b>Latency.</b>", "found nobody"))
+    assert all(words in finding for words in ("reads moved", "<b>Latency.</b>"))
+    assert "found nobody" not in finding
     assert "load average" in finding
-    assert "a name that exists | 0 |" in conditions
+    assert "a name that exists | 1 |" in conditions
     assert not re.search(r"least-in-flight|original report", finding + evidence)
-    assert re.search(r"(?s)users_pkey.*1 row: [\da-f-]{36} \| .*users_names.*0 rows", evidence)
+    assert re.search(r"(?s)users_pkey.*1 row: [\da-f-]{36} \| .*users_names.*\d rows?: [\da-f-]{36} \| ", evidence)
     assert re.search(r"(?m)^host .*labkit_replication samehost scram-sha-256$", evidence)
     for workload in ("get-user", "search-users"):
         before, after = (values.loc[f"{workload}, {arm}", "requests/s"] for arm in ("primary only", "replicas"))
