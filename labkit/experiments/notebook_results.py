@@ -18,9 +18,10 @@ from labkit._internal.untrusted_json import NestedTooDeeply
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.notebook_figures import NUMBER_COLUMNS, STEP_COLUMN, TEXT_COLUMNS, join_names
 from labkit.analysis.report import notebook_json
-from labkit.analysis.statistics.load_conditions import CHECKSUM, CONDITION_NAMES, describe_conditions
+from labkit.analysis.statistics.load_conditions import CHECKSUM, MAIN_CONDITIONS, describe_conditions
 from labkit.errors import BadInput
 from labkit.kit.parameters.notebook_parameters import read_literal_assignments
+from labkit.results import recorded_options
 
 _RUN_COLUMNS = ("notebook", "run", "experiment", "valid", "disturbed", "problem")
 
@@ -42,9 +43,10 @@ def collect(folder: str | Path, *, resources: bool = False) -> pd.DataFrame:
       replaces low and high.
 
     These are followed by the notebooks' parameters, by the options that differ between one notebook's load tests, and
-    by vus, rate, connections and checksum (of a script's text) if they differ between any two load tests. Passwords are
-    masked. A parameter that has the name of a column gets the suffix `_parameter`. If a load test or a step of a sweep
-    had another value than the notebook's parameter of that name, such as `vus`, `vus_of_run` has it. Last comes:
+    by checksum (of a script's text) and each option that shapes the load, if they differ between any two load tests.
+    Passwords are masked. A parameter that has the name of a column gets the suffix `_parameter`. If a load test or a
+    step of a sweep had another value than the notebook's parameter of that name, such as `vus`, `vus_of_run` has it.
+    Last comes:
 
     - series (str): the workload, the arm and the run's label, such as "get-user, replicas". Use it for a chart's lines.
       If a notebook has different scripts of one name, it ends with the checksum.
@@ -99,7 +101,8 @@ def _list_parameter_columns(runs: list[dict[str, Any]]) -> list[str]:
     """List the changed parameters, and the conditions without which different loads would look like repetitions."""
     names = [name for run in runs for name in run["changed"]]
     loads = [run["parameters"] for run in runs if run.get("experiment") == LOAD_TEST]
-    for name in CONDITION_NAMES:
+    shaping = [name for name in recorded_options.get_roles(LOAD_TEST) if recorded_options.shapes_load(LOAD_TEST, name)]
+    for name in (*MAIN_CONDITIONS, *shaping):
         if len({str(options[name]) for options in loads if name in options}) > 1:
             names.append(name)
     if any(STEP_COLUMN in figure for run in runs for figure in run.get("figures") or ()):

@@ -61,7 +61,7 @@ class ComparedLoad:
 
     @property
     def conditions(self) -> Conditions:
-        return read_conditions(self.run, self.step)
+        return read_conditions(self.run, self.workload, self.step)
 
     @cached_property
     def is_valid(self) -> bool:

@@ -17,9 +17,10 @@ from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.metric_definitions import METRICS
 from labkit.analysis.statistics import run_pairing
 from labkit.analysis.statistics.load_conditions import (
-    CONDITION_NAMES,
     Conditions,
     describe_conditions,
+    list_condition_columns,
+    select_applicable,
     split_into_repetitions,
 )
 from labkit.errors import BadInput
@@ -72,7 +73,7 @@ def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False
     Args:
         runs: a dict of titles, each with a run or a list of runs; a list of runs, each of which gets a column; or one
             run. Run names also work, and a label means its newest run. In a title's list, only runs with the same
-            workload, script text, users, rate and connections are repetitions. Their request figures are geometric
+            workload, script text and options that shape the load are repetitions. Their request figures are geometric
             means, as in `labkit.compare`.
         paired: whether the lists were measured in alternating pairs, so that their n-th runs belong together. The
             request figures then cover all requests of the repetitions, and the errors are their total.
@@ -84,28 +85,26 @@ def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False
     - workload (str). Each HTTP request of a mix also has rows of its own, without resources.
     - checksum (str, of a script's text), vus, rate, connections (float): only if a list or a sweep mixes their values,
       or if several values have two or more columns each. Each value then has its own rows.
+    - any other option that shapes the load, such as define or hit_ratio: only if a list mixes its values.
     - node (str): the primary first, then the other servers and containers; "" for the figures of the requests.
     - metric (str): a column of `run.table()` or `run.resources()`.
     - one column (float) for each arm or title; NaN if the figure was not measured.
 
     A node's figure is the mean of its rows in `run.resources()`. Raises BadInput if a run has no load, if a
-    repetition is listed twice, or if paired lists differ in length.
+    repetition is listed twice, or if paired lists differ in length or in the order of their options.
     """
     groups, rows = group_loads(open_titled_lists(runs), paired=paired), []
-    names = _list_condition_columns([group.conditions for group in groups])
+    names = list_condition_columns(group.conditions for group in groups)
     for group in groups:
         keys = [(NO_NODE, metric) for metric in REQUEST_METRICS]
         keys += itertools.product(compared_loads.list_nodes(group.loads), node_time_series.NODE_METRICS)
-        conditions = {name: group.conditions.get(name) or group.loads[0].conditions[name] or None for name in names}
+        known = {**select_applicable(group.loads[0].conditions), **select_applicable(group.conditions)}
+        conditions = {name: known.get(name) for name in names}
         for node, metric in keys:
             if not brief or group.is_in_brief(node, metric):
                 figures = {load.column: load.read_figure(node, metric) for load in group.loads}
                 rows.append({"workload": group.workload, **conditions, "node": node, "metric": metric, **figures})
     return pd.DataFrame(rows)
-
-
-def _list_condition_columns(of_groups: Sequence[Conditions]) -> list[str]:
-    return [name for name in CONDITION_NAMES if any(conditions.get(name) for conditions in of_groups)]
 
 
 def open_titled_lists(runs: RunsByTitle) -> list[TitledList]:
@@ -131,7 +130,7 @@ def group_loads(lists: Sequence[TitledList], *, paired: bool = False) -> list[Lo
     if paired and (problems := list(_find_unpaired_series(by_workload))):
         raise BadInput(problems, subject="arguments")
     of_groups = [each for of_workload in by_workload.values() for each, _ in _split_series(of_workload, paired=False)]
-    reserved = [*_KEY_COLUMNS, "change", *_list_condition_columns(of_groups)]
+    reserved = [*_KEY_COLUMNS, "change", *list_condition_columns(of_groups)]
     return [
         group
         for workload, of_workload in by_workload.items()
@@ -167,6 +166,10 @@ def _find_unpaired_series(by_workload: Mapping[str, Sequence[_Series]]) -> Itera
         if len({len(loads) for loads in series}) > 1 and workload != NOT_SENT:
             counts = ", ".join(f"“{loads[0].heading}” has {len(loads)}" for loads in series)
             yield f"paired: each title needs the same number of runs of {workload}, but {counts}"
+        elif workload != NOT_SENT:
+            pooled = [loads for _, lists in _split_series(series, paired=True) for loads in lists]
+            for heading in dict.fromkeys(loads[0].heading for loads in pooled if loads and _is_mixed(loads)):
+                yield f"paired: “{heading}” changes the options of {workload} in other pairs than the titles before it"
 
 
 def _list_series(titled: TitledList, *, is_only_title: bool) -> list[_Series]:
@@ -200,9 +203,13 @@ def _number_repeated_columns(series: Sequence[_Series], reserved: Sequence[str])
     return numbered
 
 
+def _is_mixed(loads: _Series) -> bool:
+    return len(split_into_repetitions([loads], lambda load: load.conditions)) > 1
+
+
 def _split_series(series: Sequence[_Series], *, paired: bool) -> list[tuple[Conditions, list[list[ComparedLoad]]]]:
     """Split each series into repetitions. A pair stays together, under the conditions of the first mixed series."""
-    mixed = [loads for loads in series if any(load.conditions != loads[0].conditions for load in loads)]
+    mixed = [loads for loads in series if _is_mixed(loads)]
     if not (paired and mixed):
         return split_into_repetitions(series, lambda load: load.conditions)
     parts = split_into_repetitions([range(len(mixed[0]))], lambda position: mixed[0][position].conditions)

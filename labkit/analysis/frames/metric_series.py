@@ -73,8 +73,9 @@ def select_series(frame: pd.DataFrame, metric: MetricDefinition) -> pd.DataFrame
         rows = frame[frame["share"] >= MIN_ECDF_SHARE] if metric.frame == "ecdf" else frame
         if "failures_per_minute" not in rows:  # a frame that the user has saved or built
             rows = rows.rename(columns={"errors_per_minute": "failures_per_minute"})
-        rows = rows.melt(keys, list(metric.columns), var_name="line")
-        rows["line"] = rows["line"].map(line_by_column)
+        curves = ["conditions"] if "conditions" in rows else []  # of `compare.tabulate_latency_ecdfs`
+        rows = rows.melt([*keys, *curves], list(metric.columns), var_name="line")
+        rows["line"] = rows["conditions"] if curves else rows["line"].map(line_by_column)
     return rows[[*keys, "line"]].assign(value=rows["value"].astype(float) / metric.divisor)
 
 

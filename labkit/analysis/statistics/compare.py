@@ -29,7 +29,7 @@ from labkit.analysis.frames.request_stats import compute_latency_distribution, c
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.change import COMPARISON_COLUMNS, Change
-from labkit.analysis.statistics.load_conditions import CONDITION_NAMES
+from labkit.analysis.statistics.load_conditions import describe_conditions, list_condition_columns
 from labkit.analysis.statistics.run_pairing import (
     RowKey,
     RowPair,
@@ -39,7 +39,7 @@ from labkit.analysis.statistics.run_pairing import (
 )
 from labkit.analysis.statistics.server_differences import list_server_differences
 from labkit.errors import BadInput, RunUnreadable
-from labkit.results import run_selection
+from labkit.results import recorded_options, run_selection
 from labkit.results.checkers.arm_comparisons import list_comparisons as of_blocks
 from labkit.results.run_labels import PREVIOUS
 from labkit.results.schema import ArmComparison, ImportedBlock, LoadBlock
@@ -266,7 +266,7 @@ def runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = METRICS) -> pd.DataF
     is inconclusive. baseline and other are geometric means over the runs, and the intervals come from
     `intervals.unpaired_ratio`.
 
-    Runs are paired as in `labkit.compare`, which also describes the columns checksum, vus, rate and connections.
+    Runs are paired as in `labkit.compare`, which also describes the columns of options, such as vus.
     """
     pairs = list_compared_pairs(a, b)
     rows = [
@@ -274,7 +274,7 @@ def runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = METRICS) -> pd.DataF
         for pair in pairs
         for metric, change in compare_row_pair(pair, metrics).items()
     ]
-    conditions = [name for name in CONDITION_NAMES if any(name in pair.conditions for pair in pairs)]
+    conditions = list_condition_columns(pair.conditions for pair in pairs)
     return pd.DataFrame(rows, columns=["workload", "arm", *conditions, "against", "metric", *COMPARISON_COLUMNS])
 
 
@@ -322,14 +322,6 @@ def group_blocks_by_row(run: Run) -> dict[RowKey, list[MeasuredBlock]]:
     }
 
 
-def _group_blocks_by_arm(group: RunGroup) -> dict[tuple[str, str], list[list[MeasuredBlock]]]:
-    blocks_by_arm: dict[tuple[str, str], list[list[MeasuredBlock]]] = {}
-    for run in group:
-        for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
-            blocks_by_arm.setdefault((workload, arm), []).append(blocks)
-    return blocks_by_arm
-
-
 def tabulate_pooled_stats(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """Return throughput, latency and errors by workload and arm, pooled separately for baseline and candidate runs."""
     rows: dict[str, list[dict[str, Any]]] = {"A": [], "B": []}
@@ -351,26 +343,26 @@ def disturbances(a: RunGroup, b: RunGroup) -> list[str]:
 
 
 _IGNORED_PARAMETERS = ("run_id", "cluster", "keep_cluster", "seed_is_random")
-_LEGACY_DEFAULTS = {"within_percent": 0.0, "time_limit_s": 0.0, "comparison": "auto", "turns_s": 0.0, "quota_cpus": 0.0}
-"""The effective value of each parameter in runs recorded before the parameter existed."""
 
 
 def _parameter_value(run: Run, name: str) -> object:
-    return run.parameters.get(name, _LEGACY_DEFAULTS.get(name))
+    return recorded_options.read_options(run).get(name)
 
 
 @accept_single_runs
 def parameters(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """List the parameters and server settings that differ between the runs. Columns: parameter, A and B.
 
-    A holds the baseline's value and B the candidate's. If runs within a group disagree, the cell lists all values.
+    A holds the baseline's value and B the candidate's. If runs within a group disagree, the cell lists all values. A
+    parameter that the load does not use, such as `hit_ratio` without a search, is no difference.
     """
     rows, ignored = [], set(_IGNORED_PARAMETERS)
     if any(run.parameters.get("seed_is_random") for run in (*a, *b)):
         ignored.add("seed")
+    used = [recorded_options.read_used_options(run) for run in (*a, *b)]
     for name in dict.fromkeys(name for run in (*a, *b) for name in run.parameters):
-        values = [list(dict.fromkeys(_parameter_value(run, name) for run in group)) for group in (a, b)]
-        if name not in ignored and len({*values[0], *values[1]}) > 1:
+        if name not in ignored and len({options[name] for options in used if name in options}) > 1:
+            values = [list(dict.fromkeys(_parameter_value(run, name) for run in group)) for group in (a, b)]
             shown = [entry[0] if len(entry) == 1 else " or ".join(map(str, entry)) for entry in values]
             rows.append({"parameter": name, "A": shown[0], "B": shown[1]})
     rows += [
@@ -404,10 +396,7 @@ def _list_connection_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any
 
 
 def list_inconsistent_parameters(a: RunGroup, b: RunGroup) -> list[str]:
-    """List the parameters and server settings that differ among the baseline runs, or among the candidate runs.
-
-    The runs of one group should be repetitions of the same measurement, so any such difference deserves a warning.
-    """
+    """List the parameters and server settings that differ among the baseline runs, or among the candidate runs."""
     names = [
         name
         for name in parameters(a, b)["parameter"]
@@ -416,12 +405,21 @@ def list_inconsistent_parameters(a: RunGroup, b: RunGroup) -> list[str]:
     return names + [entry.thing for entry in list_server_differences(a, b) if len(entry.a) > 1 or len(entry.b) > 1]
 
 
+def list_differences_among_repetitions(group: RunGroup) -> list[str]:
+    """List the differences that deserve a warning among pooled runs: those of their servers, or between imports.
+
+    A declared option is not among them. If it shapes the load, it has already kept the runs apart.
+    """
+    declared = {name for run in group for name in recorded_options.get_roles(run.experiment)}
+    return [name for name in list_inconsistent_parameters(group, group) if name not in declared]
+
+
 def find_non_repetitions(pairs: Sequence[RowPair[Any]]) -> dict[str, list[Run]]:
     """Find runs that the pairs treat as repetitions although they differ. Return them by parameter or setting."""
     groups = dict.fromkeys(tuple(group) for pair in pairs for group in pair.runs if len(group) > 1)
     runs_by_parameter: dict[str, list[Run]] = {}
     for group in groups:
-        for name in list_inconsistent_parameters(group, group):
+        for name in list_differences_among_repetitions(group):
             runs_by_parameter.setdefault(name, []).extend(group)
     return runs_by_parameter
 
@@ -453,15 +451,18 @@ def together(frame_of: Callable[[Run], pd.DataFrame], a: RunGroup, b: RunGroup) 
 
 
 def tabulate_latency_ecdfs(a: RunGroup, b: RunGroup) -> pd.DataFrame:
-    """Return `frames.ecdf` of the pooled baseline runs and the pooled candidate runs. The column run is A or B."""
-    curves = [
-        compute_latency_distribution([block for run in blocks for block in run]).assign(
-            workload=key[0], arm=key[1], run=name
-        )
-        for name, group in (("A", a), ("B", b))
-        for key, blocks in _group_blocks_by_arm(group).items()
-        if any(block.timed_requests for run in blocks for block in run)
-    ]
+    """Return `frames.ecdf` of the pooled baseline runs and the pooled candidate runs. The column run is A or B.
+
+    Runs that are not repetitions get curves of their own, which the column conditions names.
+    """
+    curves = []
+    for pair in pair_rows(a, b, _read_blocks_by_arm):
+        conditions = ", ".join(describe_conditions(pair.conditions))
+        for name, rows in (("A", pair.before), ("B", pair.after)):
+            blocks = [block for row in rows for block in row.data]
+            if any(block.timed_requests for block in blocks):
+                keys = {"workload": rows[0].key.workload, "arm": rows[0].key.arm, "run": name, "conditions": conditions}
+                curves.append(compute_latency_distribution(blocks).assign(**keys))
     return pd.concat(curves, ignore_index=True)
 
 

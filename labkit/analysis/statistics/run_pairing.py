@@ -16,6 +16,7 @@ from labkit.analysis.statistics.load_conditions import (
     Conditions,
     describe_conditions,
     read_conditions,
+    select_applicable,
     split_into_repetitions,
 )
 from labkit.results.store import Run
@@ -84,7 +85,7 @@ class RowPair[T]:
     def conditions(self) -> Conditions:
         """The conditions that distinguish this pair from others of the same workload and arm."""
         step = {"vus": float(self.key.step)} if self.key.step else {}
-        return {name: value for name, value in {**self.split_by, **step}.items() if value}
+        return select_applicable({**self.split_by, **step})
 
     def to_columns(self) -> dict[str, str | float]:
         """Return the columns that identify this pair in a DataFrame: workload, arm and its `conditions`."""
@@ -112,7 +113,7 @@ def pair_rows[T](
     - The same holds for two single rows of different scripts, and with `across_workloads` of any workloads.
     - Runs are kept apart by a condition, such as their users, only if the baseline or the candidate mixes its values.
 
-    Every row is in exactly one pair. A row without a counterpart is in a pair that is not `is_matched`.
+    Every row is in a pair. A row without a counterpart is in a pair that is not `is_matched`.
     """
     before, after = _collect_rows(baseline, read_rows), _collect_rows(candidate, read_rows)
     are_scripts = all(run.record.scripts for run in (*baseline, *candidate))
@@ -143,14 +144,14 @@ def _choose_counterparts(
 
 
 def _split_by_conditions[T](pair: RowPair[T]) -> list[RowPair[T]]:
-    parts = split_into_repetitions([pair.before, pair.after], lambda row: read_conditions(row.run))
+    parts = split_into_repetitions([pair.before, pair.after], lambda row: read_conditions(row.run, row.key.workload))
     return [RowPair(pair.key, before, after, conditions) for conditions, (before, after) in parts]
 
 
 def explain_nothing_in_common(runs: Sequence[Run]) -> str:
     """Return the error message for a baseline and a candidate without a matched pair."""
     ids = ", ".join(run.id for run in runs)
-    return f"{ids} have no load in common; they are paired by workload, arm, script text, users, rate and connections"
+    return f"{ids} have no load in common; they are paired by workload, arm, script text, users and other options"
 
 
 def explain_duplicate_run(one: Run, other: Run) -> str | None:

@@ -161,5 +161,5 @@ def _format_offered_load(load: ComparedLoad) -> dict[str, str]:
 
 def _list_non_repetitions(group: LoadGroup) -> Iterator[str]:
     for load in group.loads:
-        if load.repetitions and (names := compare.list_inconsistent_parameters(load.runs, load.runs)):
+        if load.repetitions and (names := compare.list_differences_among_repetitions(load.runs)):
             yield f"The runs of “{load.heading}” differ in {join_with_and(names)}, so they are not repetitions"

@@ -205,7 +205,8 @@ def test_parameter_differences_between_and_within_comparison_groups_are_reported
     four, six = make_run(**SHORT, rounds=4), make_run(**SHORT, rounds=6, seed=2)
     assert compare.parameters([four], [six]).set_index("parameter").loc["rounds"].tolist() == [4, 6]
     assert tables.parameters([four], [make_run(**SHORT, rounds=4, seed=3)]).to_numpy().tolist() == [["none"]]
-    assert re.search("differ.*duration_s, rounds", run_comparison.summarize_comparison([four, six], [six]).main_warning)
+    assert compare.list_inconsistent_parameters([four, six], [six]) == ["duration_s", "rounds"]
+    assert "not repetitions" not in run_comparison.summarize_comparison([four, six], [six]).main_warning
     assert run_comparison.summarize_comparison([four], [six]).main_warning.startswith("2 parameters differ")
 
 

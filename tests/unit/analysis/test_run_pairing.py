@@ -117,9 +117,9 @@ def test_numbers_of_users_that_the_sides_do_not_share_are_compared_but_never_poo
         labkit.compare(record("before", [1, 2]), record("after", [4]))
 
 
-def test_other_differences_within_a_side_cause_a_warning(record, make_run):
+def test_run_with_another_think_time_is_left_out_and_named(record, make_run):
     thinking = as_if_asked(make_run(**SHORT, arms=(PRIMARY,), vus=1, rate=100), "read-scaling", think_s=0.001)
-    with pytest.warns(UserWarning, match=f"differ in think_s.*{thinking.id}"):
+    with pytest.warns(UserWarning, match="Not compared.*think_s 0.001"):
         labkit.compare([*record("before", [1]), thinking], record("after", [1]))
 
 

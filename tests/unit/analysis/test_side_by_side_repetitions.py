@@ -126,7 +126,7 @@ def test_concurrency_sweep_has_rows_for_each_number_of_users():
 
 @pytest.mark.filterwarnings("ignore:With fewer than three runs")
 @pytest.mark.parametrize("paired", [False, True])
-@pytest.mark.parametrize("condition", ["checksum", "rate", "connections"])
+@pytest.mark.parametrize("condition", ["checksum", "rate", "connections", "think_s", "users", "timeout_s"])
 def test_runs_with_other_conditions_are_not_repetitions(measure, condition, paired):
     def measure_with(value):
         run = measure(value, rounds=3)
@@ -182,7 +182,7 @@ def test_notes_name_unequal_conditions_and_only_those(measure):
     assert "second: none in “a” and 200 in “b”" in notes_of({"a": usual, "b": measure(offered_per_s=200)})
     more_connections = measure(arms=("primary-only-more-connections",))
     assert "connections: 4 in “a” and 8 in “b”" in notes_of({"a": usual, "b": more_connections})
-    assert "not repetitions" in notes_of({"a": usual, "b": [measure(), measure(block_s=2.0)]})
+    assert "not repetitions" not in notes_of({"a": usual, "b": [measure(), measure(block_s=2.0)]})
 
 
 def test_label_with_older_runs_says_so(measure):
