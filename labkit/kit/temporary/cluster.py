@@ -58,6 +58,11 @@ class TemporaryNode(Node):
         )
         self._relay, self._socket, self._url_address = node._relay, node._socket, url_address
 
+    @property
+    def _addresses(self) -> set[tuple[str, int]]:
+        """The addresses of `Node._addresses` and that of the URLs, which a user may give to a replica or subscriber."""
+        return super()._addresses | {self._url_address}
+
     def url_for(self, user: User) -> Url:
         """Return the node's URL, which points at labkit's TCP relay in front of the server.
 

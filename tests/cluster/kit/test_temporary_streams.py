@@ -17,7 +17,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 import labkit
 from labkit import Node, TemporaryCluster
-from labkit.clusters import sql
+from labkit.clusters import sql, topology
 from labkit.clusters.waiting import wait_until
 
 ORDER = "INSERT INTO orders VALUES (1)"
@@ -66,6 +66,7 @@ def test_streams_use_the_relay_only_from_the_first_fault_to_the_next_reset() -> 
         primary = cluster.primary()
         own, relay = get_own_address(primary), get_url_address(primary)
         assert own != relay
+        assert topology.find_upstream(primary.url, cluster.nodes) is primary
         assert read_sources(cluster) == {own}
         with psycopg.connect(cluster.url) as by_cluster, psycopg.connect(primary.url) as by_node:
             cluster.delay("pg2", 0)
