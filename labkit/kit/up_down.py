@@ -178,10 +178,8 @@ def _build_current_cluster_spec(
     """Return a cluster's current specification, but with the requested number of replicas."""
     spec = ManagedClusterSpec(requested.name, requested.replicas, preset=DEFAULT_PRESET)
     if cluster_state:
-        nodes = [node.name for node in cluster_state.nodes if node.ready]
-        spec = replace(
-            spec, replicas=requested.adapt_to_existing_nodes(nodes).replicas, settings=cluster_state.settings
-        )
+        replicas = requested.adapt_to_existing_nodes(cluster_state.ready_member_names).replicas
+        spec = replace(spec, replicas=replicas, settings=cluster_state.settings)
     if manager_record is None:
         return spec
     return replace(

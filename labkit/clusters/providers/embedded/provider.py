@@ -272,7 +272,7 @@ class EmbeddedProvider:
         recorded.extension = self.extension or recorded.extension
         postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), account)
         clusters = paths.clusters_folder()
-        spec = spec.adapt_to_existing_nodes([node.name for node in recorded.members if node.ready])
+        spec = spec.adapt_to_existing_nodes(recorded.ready_member_names)
         creation.check_matches_spec(recorded, spec, postgres)
         without_data = [node.name for node in recorded.members if node.ready and not node.has_data]
         for node in [node for node in recorded.nodes if not node.ready]:

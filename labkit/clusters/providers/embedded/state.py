@@ -98,6 +98,11 @@ class ClusterState:
     previous_servers: Path | None = None
 
     @property
+    def ready_member_names(self) -> list[str]:
+        """The names of the members, except those whose addition or removal was interrupted."""
+        return [node.name for node in self.members if node.ready]
+
+    @property
     def members(self) -> list[NodeState]:
         """The nodes that take part in physical replication: all but the standalone ones."""
         return [node for node in self.nodes if not node.is_standalone]
