@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from labkit._internal import error_text, interrupts, paths, running_demos
+from labkit._internal import interrupts, paths, running_demos
 from labkit._internal.log_values import omit_values_from_log
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice, show_step_in_notebook
@@ -50,7 +50,9 @@ from labkit.kit.measuring.capacity_checks import check_resource_limits
 from labkit.kit.measuring.container_limits import read_container_limits
 from labkit.kit.measuring.metrics_sampling import read_network_delay_setting
 from labkit.kit.measuring.run_lookup import open_recorded_run as open_recorded_run
+from labkit.kit.measuring.stored_failure import describe_failure
 from labkit.kit.parameters.server_parameters import ClusterParameters, ServerParameters
+from labkit.metrics.log_recorder import has_terse_logs
 from labkit.results.checkers.host_cpu import HOST
 from labkit.results.checkers.server_settings import DECISIVE_SETTINGS
 from labkit.results.cleanup import discard_new_run
@@ -71,6 +73,7 @@ _RECORDED_SETTINGS = (
     "wal_sync_method",
     "hot_standby_feedback",
     "jit",
+    "log_error_verbosity",
 )
 
 
@@ -103,11 +106,7 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
             if refused and not resumed and not run.blocks:
                 discard_new_run(run.path)
                 raise
-            interrupted = isinstance(error, KeyboardInterrupt)
-            reason = interrupts.describe_interrupt(error) if interrupted else f"{type(error).__name__}: {error}"
-            if isinstance(error, LabkitError) and error.node:  # The quoted log may hold the secrets of any load.
-                reason = f"{type(error).__name__}: {error_text.format_error(error, with_log=False)}"
-            run.set_status("failed", reason)
+            run.set_status("failed", describe_failure(error))
             notebook_runs.add_finished_run(run)
             kept_note = f"What was measured is kept in {run.path} (status: failed)."
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
@@ -360,7 +359,8 @@ def save_logs(
             if exit_cause := nodes[name].control.log_tail(0):  # such as the OOM killer
                 text = f"{text}\n{exit_cause}"
         # Skip the rest of an entry whose start is missing: it may hold a password that is not recognizable.
-        text = redact_passwords(omit_values_from_log(re.sub(r"\A(?:\t.*\n?)+", "", text)))
+        text = re.sub(r"\A(?:\t.*\n?)+", "", text)
+        text = redact_passwords(omit_values_from_log(text, is_terse=has_terse_logs(run)))
         run._save_log(f"{of}{name}", mask(node_log.mask_node_secrets(nodes.get(name), [text])[0]))
 
 
@@ -379,7 +379,8 @@ def _read_appended_lines(file: Path, offset: int, lines: int) -> str:
         if start := max(offset if offset <= size else 0, size - _MAX_BYTES_PER_LINE * lines):
             opened.seek(start - 1)
             opened.readline()
-        return "\n".join(opened.read().decode(errors="replace").splitlines()[-lines:])
+        text = opened.read().decode(errors="replace").removesuffix("\n")
+    return "\n".join(text.split("\n")[-lines:])  # `splitlines` would also split inside a message, as at a lone \r.
 
 
 def _check_direct_standbys(cluster: Cluster) -> None:
