@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 from fixtures.command_line import invoke
 
-from labkit.loadgen.capture.log_entries import parse_entries
-from labkit.loadgen.capture.log_reader import assemble_logged_calls
+from labkit._internal.statement_log.calls import assemble_logged_calls
+from labkit._internal.statement_log.entries import parse_entries
 
 LONG = f"SELECT '{'x' * 2000}', '{'é word ' * 12_000}' FROM t"
 CALLS = [

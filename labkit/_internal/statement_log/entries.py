@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from labkit.loadgen.capture.log_wrappers import (
+from labkit._internal.statement_log.wrappers import (
     CSVLOG_LINE_START,
     DAMAGED,
     MAX_LINE_CHARS,
