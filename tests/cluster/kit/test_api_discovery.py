@@ -523,7 +523,7 @@ def test_search_with_a_body_is_found_or_stated(servers, start, find_backend, met
     found, request = find_backend(**pasted), f"{method} /user/search {json.dumps(body)}"
     table = found.tabulate_requests([found.get_user, found.search])
     assert list(table["request"]) == ["GET /user/get/{id}", request]
-    assert table["values"]["search-users"].startswith("up to 2 characters each")
+    assert table["values"]["search-users"].startswith("up to 3 characters each")
     assert found.search.read_only
     assert found.search.send().json()
     assert "Warning" not in capsys.readouterr().out

@@ -21,9 +21,11 @@ from labkit.kit.backend.discovery.openapi import (
 from labkit.kit.backend.discovery.rejected_requests import SEARCH_BODY_ADVICE, send_checked
 from labkit.kit.backend.discovery.sample_values import make_value
 from labkit.kit.backend.discovery.state import Discovery
+from labkit.kit.backend.discovery.user_table import SEARCH_LETTERS
 from labkit.kit.http_api import ApiResponse, HttpApi, list_json_fields
 from labkit.results.key_log import find_field
 
+_WHOLE_NAME = 100  # letters
 _SEARCH_NAMES = (
     *(("first_name", "last_name"), ("first_name", "second_name"), ("firstName", "lastName")),
     *(("firstName", "secondName"), ("firstname", "lastname"), ("name", "surname")),
@@ -42,7 +44,7 @@ def find_search(discovery: Discovery, session: HttpApi) -> None:
     """Find a request with which a real name finds somebody, and a nonsense surname finds nobody."""
     api = discovery.api
     accepted: list[tuple[ApiResponse, int, str, _Search]] = []  # with the prefix length, the path and the fields
-    sizes = [2] if "users_sql" in api.given else [2, 3, 100]
+    sizes = [SEARCH_LETTERS] if "users_sql" in api.given else [SEARCH_LETTERS, _WHOLE_NAME]
     paths = discovery.list_read_paths("search", api.search_path)
     for letters, path, search in itertools.product(sizes, paths, _list_searches(discovery)):
         api.propose(search_path=path, **search._asdict())

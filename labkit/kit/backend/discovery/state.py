@@ -13,7 +13,7 @@ from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.kit.backend.discovery.backend_api import BackendApi
 from labkit.kit.backend.discovery.openapi import Route
 from labkit.kit.backend.discovery.trial_commits import TrialCommits
-from labkit.kit.backend.discovery.user_table import find_user_table
+from labkit.kit.backend.discovery.user_table import SEARCH_LETTERS, find_user_table
 from labkit.kit.http_api import ApiResponse, list_json_fields
 
 
@@ -55,7 +55,7 @@ class Discovery:
         except LabkitError as error:
             self.failures.setdefault(role, error)
 
-    def sample_users(self, letters: int = 2) -> None:
+    def sample_users(self, letters: int = SEARCH_LETTERS) -> None:
         """Set `api.users`, with the first `letters` of their names. Raises BadInput."""
         api = self.api
         query = api.users_sql if "users_sql" in api.given else self.table.write_sample_query(self.id_column, letters)

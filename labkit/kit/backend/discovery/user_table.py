@@ -9,6 +9,7 @@ from labkit.errors import BadInput
 from labkit.kit.backend.discovery.openapi import FIRST_NAME, LAST_NAME, PASSWORD, USERS, match_names
 from labkit.kit.backend.discovery.sample_values import COLUMN_LENGTH
 
+SEARCH_LETTERS = 3  # of each name. A trigram index cannot serve a shorter part.
 _TABLES_SQL = """
 SELECT c.oid::regclass::text, format('%s.%s', nspname, relname), reltuples,
     json_object_agg(attname, quote_ident(attname) ORDER BY attnum),
@@ -65,7 +66,7 @@ class UserTable(NamedTuple):
         """The columns that may hold a user's id, best first."""
         return [*match_names("userid", self.columns), *self.unique, *match_names("(uu|gu|u)?id", self.columns)]
 
-    def write_sample_query(self, key: str | None = None, letters: int = 2) -> str:
+    def write_sample_query(self, key: str | None = None, letters: int = SEARCH_LETTERS) -> str:
         """Return the query for the first user and a random sample, with the first letters of their names."""
         names = [*match_names(FIRST_NAME, self.columns)[:1], *match_names(LAST_NAME, self.columns)[:1]]
         if not (names and self.keys):
