@@ -28,7 +28,7 @@ from labkit.results.run_selection import RunReference, open_run
 
 _PANELS = {
     "requests_per_s": "throughput, requests/s",
-    "errors_per_s": "errors, requests/s",
+    "error_percent": "errors, % of the requests",
     "p50_ms": "p50 latency, ms",
     "p99_ms": "p99 latency, ms",
 }
@@ -53,7 +53,8 @@ def by_users(
         label: plain text that names the lines in the legend.
         figsize: the figure's width and height in inches.
 
-    Each point is a row of `run.table()`. A point with failed requests is circled, because its latency omits them.
+    Each point is a row of `run.table()`. Errors have a panel only if there were any. A point with failed requests is
+    circled, because its latency omits all of them but the timeouts.
     Raises BadInput if a run has no number of users, as with `rate=`.
     """
     groups: Mapping[Any, Any] = runs if isinstance(runs, Mapping) else {"": runs}
@@ -64,32 +65,37 @@ def by_users(
     points = pd.concat([_read_points(str(title), group, request) for title, group in groups.items()])
     figure, legend = create_pyplot_figure(choose_figure_size(figsize, 8.0, 5.6)), dict[str, Any]()
     with style_context():
-        axes = figure.subplots(2, 2, sharex=True).flatten()
-        for ax, (column, title) in zip(axes, _PANELS.items(), strict=True):
+        top = ["requests_per_s", "error_percent" if points["errors"].any() else "requests_per_s"]
+        axes = figure.subplot_mosaic([top, ["p50_ms", "p99_ms"]])
+        for column, ax in axes.items():
             for index, (name, rows) in enumerate(points.groupby("line", sort=False)):
                 style = node_style("", index) | {"marker": "osD^v"[index % 5], "markersize": 4}
                 (legend[str(name)],) = ax.plot(rows["vus"], rows[column], label=name, clip_on=False, **style)
             if len(failed := points[points["errors"] > 0]):
                 ring = {"facecolors": "none", "edgecolors": theme.fault_colour, "clip_on": False}
                 legend["some requests failed"] = ax.scatter(failed["vus"], failed[column], 130, **ring)
-            _scale_y_axis(ax, points[column], title)
-        for ax in axes[2:]:
+            _scale_y_axis(ax, points[column], _PANELS[column])
             _scale_x_axis(ax, sorted(set(points["vus"])))
         entries = [(wrap_text(text, 26), artist) for text, artist in legend.items()]
         add_literal_legend(figure, entries, loc="outside upper center", ncols=3)
-    figure.alt = f"throughput, errors and latency by number of users: {'; '.join(legend)}"
+    subjects = "throughput, errors and latency" if "error_percent" in axes else "throughput and latency"
+    figure.alt = f"{subjects} by number of users: {'; '.join(legend)}"
     return figure
 
 
 def _read_points(title: str, runs: Any, request: str) -> pd.DataFrame:
-    """Return the rows of the runs' `table()` in the order of `vus`, with the columns line and errors_per_s."""
+    """Return the rows of the runs' `table()` in the order of `vus`, with the columns line and error_percent."""
     tables = []
     for run in map(open_run, runs if isinstance(runs, list | tuple) else [runs]):
         table = run.table()
-        if table.empty or not {"errors", "measured_s", "p50_ms"} <= set(table) or not table["vus"].gt(0).all():
+        if table.empty or not {"errors", "requests", "p50_ms"} <= set(table) or not table["vus"].gt(0).all():
             raise BadInput(f"runs: {run.id} has no results for a number of users; use load tests with `vus=`")
         if request and request not in (names := list(table["workload"].unique())):
             raise BadInput(f"request: {run.id} has no request {request!r}; it has {', '.join(map(repr, names))}")
+        # The requests that were not sent have a row of their own, and are a share of their whole load.
+        of_load = table.groupby(["vus", "arm"], observed=True)["requests"].transform("sum")
+        requests = table["requests"].where(table["workload"] != NOT_SENT, of_load)
+        table = table.assign(error_percent=100 * table["errors"] / requests)
         # Requests that never got a connection have no name. Keep their row, or `request` would hide those errors.
         tables.append(table[table["workload"].isin([request, NOT_SENT])] if request else table)
     if not tables:
@@ -101,7 +107,7 @@ def _read_points(title: str, runs: Any, request: str) -> pd.DataFrame:
     if rows["arm"].nunique() > 1:
         parts.append([arm_label(arm) for arm in rows["arm"]])
     lines = [", ".join(words) for words in zip(*parts, strict=True)]
-    return rows.assign(line=lines, errors_per_s=rows["errors"] / rows["measured_s"])
+    return rows.assign(line=lines)
 
 
 def _scale_y_axis(ax: Axes, values: pd.Series[float], title: str) -> None:

@@ -113,9 +113,10 @@ def test_by_users_draws_the_rows_of_the_table_and_circles_errors(make_run):
     check_legible(figure)
     for index, run in enumerate(runs):
         row = run.table().iloc[0]
-        values = row.requests_per_s, row.errors / row.measured_s, row.p50_ms, row.p99_ms
+        values = row.requests_per_s, 100 * row.errors / row.requests, row.p50_ms, row.p99_ms
         assert [tuple(ax.lines[0].get_xydata()[index]) for ax in figure.axes] == [(row.vus, y) for y in values]
     assert all(ax.collections[0].get_offsets()[:, 0].tolist() == [1000] for ax in figure.axes)
+    assert not any("errors" in ax.get_title() + ax.get_title("left") for ax in by_users(runs[0]).axes)
     for wrong in ({"runs": {}}, {"runs": []}, {"runs": "422c93"}, {"runs": runs, "request": "search"}):
         with pytest.raises(BadInput):
             by_users(**wrong)
