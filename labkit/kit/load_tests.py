@@ -132,11 +132,20 @@ def load_test(
     p, targets = request.options, len(request.serving)
     load_s = targets * p.estimate_load_per_arm_s(in_turns=p.interleaves_arms and targets > 1)
     target_names = on if isinstance(on, str) and not request.api_arms else p.on
-    bar = Progress(f"{p.workload_names[0]} on {target_names}", load_s, "s")
+    bar = Progress(_name_load(request, target_names), load_s, "s")
     prolongs_warmup = options.get("warmup_s") is None  # A given `warmup_s` is fixed, even if it is the default.
     with _open_run_and_load(request, bar, live=request.live, prolongs_warmup=prolongs_warmup) as load, bar:
         _measure_load(load, p, None if request.api_arms else cluster)  # A backend's pool outlasts its arm's load.
     return load.run  # Leaving the with-block has stored the last samples, and marked the run complete.
+
+
+def _name_load(request: ValidatedLoadTest, target_names: str) -> str:
+    """Name a load in its progress line: `no index: search-users on primary, 10 users`."""
+    p = request.options
+    name = f"{p.workload_names[0]} on {target_names}"
+    if p.vus:
+        name += f", {format_quantity(p.vus, 'user')}"
+    return f"{request.label}: {name}" if request.label else name
 
 
 @contextlib.contextmanager
