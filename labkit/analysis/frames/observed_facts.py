@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bisect
+import math
 import re
 import textwrap
 from collections import Counter
@@ -54,6 +55,7 @@ class ObservedFact(NamedTuple):
     phrase: str
     tag: str
     explains_failures: bool
+    is_connection_limit: bool = False
 
 
 class _LoggedError(NamedTuple):
@@ -259,7 +261,23 @@ def _describe_server_error(run: Run, failed: Sequence[LoadBlock]) -> Iterator[Ob
     if candidates := fitting or list(filter(_NO_CONNECTION_SLOT.search, by_template)):
         template = max(candidates, key=lambda template: len(by_template[template]))
         phrase = _describe_errors(run, failed, template, by_template[template])
-        yield ObservedFact(phrase, SERVER_ERROR_TAG, bool(fitting) and _has_mostly_hard_failures(failed))
+        explains_failures = bool(fitting) and _has_mostly_hard_failures(failed)
+        yield ObservedFact(phrase, SERVER_ERROR_TAG, explains_failures, bool(_NO_CONNECTION_SLOT.search(template)))
+
+
+class RefusedConnections(NamedTuple):
+    """The connections that found no free slot. `count` is infinite if the stored log has only some of them."""
+
+    count: float
+    nodes: list[str]
+
+
+def find_refused_connections(run: Run) -> RefusedConnections:
+    """Return the refusals, such as "too many clients", that the servers logged during a run."""
+    entries = _read_unexpected_entries(run)
+    refusals = [error for error in entries.errors if _NO_CONNECTION_SLOT.search(error.message)]
+    nodes = sorted({error.node for error in refusals})
+    return RefusedConnections(math.inf if entries.incomplete_nodes.intersection(nodes) else len(refusals), nodes)
 
 
 def _list_fitting_templates(
@@ -283,7 +301,7 @@ def _describe_errors(run: Run, failed: Sequence[LoadBlock], template: str, error
     if any(block.from_ns <= error.t_ns < block.warm_until_ns for block in failed for error in errors):
         count += " (warm-up included)"  # The summary's count of failed requests excludes it.
     phrase = f"PostgreSQL logged the error “{_shorten_message(message)}” {count} on {join_with_and(nodes)}"
-    return phrase + _describe_max_connections(run, nodes) if _NO_CONNECTION_SLOT.search(message) else phrase
+    return phrase + describe_max_connections(run, nodes) if _NO_CONNECTION_SLOT.search(message) else phrase
 
 
 @cache_per_run
@@ -322,7 +340,7 @@ def _shorten_message(message: str) -> str:
     return textwrap.shorten(printable, _MAX_MESSAGE_CHARS, placeholder=" …")
 
 
-def _describe_max_connections(run: Run, nodes: Sequence[str]) -> str:
+def describe_max_connections(run: Run, nodes: Sequence[str]) -> str:
     """Return a clause with the nodes' max_connections; empty if that was not recorded, or changed during the run."""
     settings = {node.name: node.settings.get("max_connections", "") for node in run.record.nodes}
     values = [settings.get(node, "") for node in nodes]

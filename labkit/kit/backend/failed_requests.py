@@ -13,7 +13,7 @@ from labkit._internal.number_formatting import (
 )
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.analysis import frames
-from labkit.analysis.frames.observed_facts import list_run_facts
+from labkit.analysis.frames.observed_facts import find_refused_connections, list_run_facts
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.errors import BadInput, Declined
 from labkit.kit.backend import capacity
@@ -33,11 +33,21 @@ def is_wrong_request(error_code: str) -> bool:
     return bool(_WRONG_REQUEST.fullmatch(error_code))
 
 
+def has_wrong_requests(run: Run) -> bool:
+    """Return whether over 1 % of a load got a status such as 401 or 404 that no refused connection accounts for.
+
+    Some backends respond with such a status to every database error, including "too many clients".
+    """
+    errors = frames.errors(run)
+    wrong = errors.loc[[is_wrong_request(code) for code in errors["sqlstate"]], "requests"].sum()
+    return bool(wrong - find_refused_connections(run).count > _MAX_WRONG_SHARE * run.table()["requests"].sum())
+
+
 def check_requests(run: Run) -> None:
     """Raise BadInput if over 1 % of a load got a status such as 401 or 404. Errors from overload are a result."""
-    errors = frames.errors(run)
-    wrong = errors.loc[[is_wrong_request(code) for code in errors["sqlstate"]]]
-    if wrong["requests"].sum() > _MAX_WRONG_SHARE * run.table()["requests"].sum():
+    if has_wrong_requests(run):
+        errors = frames.errors(run)
+        wrong = errors.loc[[is_wrong_request(code) for code in errors["sqlstate"]]]
         problems = [
             f"{row.workload}: {row.requests:,} requests got {run._live_texts.get((row.arm, row.sqlstate), row.message)}"
             for row in iter_rows(wrong)
@@ -51,7 +61,7 @@ def check_requests(run: Run) -> None:
 
 def _may_be_overloaded(run: Run) -> bool:
     """Return whether most requests of several users succeeded. A backend may report any database error as 404."""
-    return run.parameters.get("vus") not in (None, 1) and _compute_failed_share(run) < 1 / 2
+    return run.parameters.get("vus") not in (None, 1) and compute_failed_share(run) < 1 / 2
 
 
 def _advise_users(users: int) -> Remedy:
@@ -89,7 +99,7 @@ class Overload:
 
 def find_overload(runs: Mapping[str, Run]) -> Overload | None:
     """Return an Overload if over 1 % of a named read load failed. Its reason ends with the observed facts."""
-    shares = {name: _compute_failed_share(run) for name, run in runs.items()}
+    shares = {name: compute_failed_share(run) for name, run in runs.items()}
     failed = {name: share for name, share in shares.items() if share > MAX_ERROR_SHARE}
     if not failed:
         return None
@@ -109,6 +119,6 @@ def _list_first_facts(runs: Mapping[str, Run]) -> list[str]:
     return phrases
 
 
-def _compute_failed_share(run: Run) -> float:
+def compute_failed_share(run: Run) -> float:
     table = run.table()
     return float(table["errors"].sum() / max(1, table["requests"].sum()))

@@ -8,6 +8,7 @@ import labkit
 from labkit._internal.number_formatting import format_number
 from labkit.analysis.frames.observed_facts import list_run_facts
 from labkit.analysis.summaries.html import render_warnings
+from labkit.kit.backend.failed_requests import has_wrong_requests
 from labkit.results import json_files, layout
 from labkit.results.schema import SEPARATE_TURNS, InterleavedResult
 from labkit.results.schema.run_record import ContainerExit
@@ -75,6 +76,14 @@ def test_several_errors_together_explain_the_failures_and_the_most_frequent_is_n
 def test_lack_of_connection_slots_is_stated_even_if_it_explains_few_failures(run):
     (fact,) = list_run_facts(add_errors(run, {"LK500": 50}, ["sorry, too many clients already"], level="FATAL"))
     assert not fact.explains_failures
+
+
+@pytest.mark.parametrize(("refusals", "is_wrong"), [(0, True), (5, True), (50, False)])
+def test_status_400_is_overload_if_as_many_connections_were_refused(make_run, refusals, is_wrong):
+    failures = {("get-user", ARMS[0]): 50}
+    run = make_run(workloads=("get-user",), arms=ARMS[:1], rounds=1, block_s=1.0, rate=200.0, vus=8, failures=failures)
+    run = add_errors(run, {"LK400": 50}, ["sorry, too many clients already"] * refusals, level="FATAL")
+    assert has_wrong_requests(run) == is_wrong
 
 
 @pytest.mark.parametrize("disturbed", [True, False])
