@@ -168,11 +168,17 @@ def read_buffer_counts(node: Node) -> tuple[int, int]:
     return hit, read
 
 
-def fetch_plan_text(node: Node, statement: BoundStatement, timeout_s: float) -> str:
-    """Return the EXPLAIN ANALYZE output as psql shows it. Raises the errors of `explain_on_primary_and_replica`."""
+def fetch_plan_text(
+    node: Node, statement: BoundStatement, timeout_s: float, *settings: str, analyze: bool = True
+) -> str:
+    """Return EXPLAIN's output as psql shows it, after running the statements `settings` in the same transaction.
+
+    Raises the errors of `explain_on_primary_and_replica`.
+    """
+    options = _TEXT_OPTIONS if analyze else "COSTS OFF"
     with _open_session(node, timeout_s) as session:
-        session.explain(statement, _TEXT_OPTIONS)  # warm up: a new session also reads the catalogue
-        return session.explain(statement, _TEXT_OPTIONS)
+        session.explain(statement, options, *settings)  # warm up: a new session also reads the catalogue
+        return session.explain(statement, options, *settings)
 
 
 @contextlib.contextmanager

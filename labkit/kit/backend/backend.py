@@ -12,12 +12,13 @@ import pandas as pd
 from labkit._internal.full_text_frame import FullTextFrame
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice
+from labkit._internal.secret_masking import mask_known_secrets
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.errors import BadInput, ClusterError
-from labkit.kit.backend import failed_requests, statements, waiting
+from labkit.kit.backend import failed_requests, plans, sessions, statements, waiting
 from labkit.kit.backend.discovery.api_discovery import find_api
 from labkit.kit.backend.discovery.backend_api import BackendApi, describe_request, find_parameter_problems
 from labkit.kit.backend.discovery.user_table import find_user_table
@@ -84,6 +85,8 @@ class Backend:
         self.api = parameters.log_in()
         self.get_user = parameters.define_get_user(self.api)
         self.search = parameters.define_search(self.api, self.users)
+        self._observed: dict[str, list[statements.ObservedStatement]] = {}  # by the result of `observe_statement`
+        self._secrets: set[str] = set()  # of the observed requests, whose token a statement may look up
 
     @functools.cached_property
     def register(self) -> ApiRequest:
@@ -129,47 +132,66 @@ class Backend:
         After a load with timeouts, a backend may go on serving the abandoned requests, which would slow the next load.
         Raises WaitTimeout if the nodes stay busy for `deadline_s`, and BadInput if the search then fails.
         """
-        statements.wait_for_idle_nodes(stack, deadline_s)
+        sessions.wait_for_idle_nodes(stack, deadline_s)
         waiting.wait_for_backend([self.search])
 
     def reset_connections(self, stack: Cluster) -> None:
         """End the backend's idle sessions with pg_terminate_backend, and wait until it serves the search again.
 
-        Call this after CREATE INDEX. A session whose prepared statement has switched to a generic plan keeps to generic
-        plans, which cannot use a B-tree index for `LIKE $1`. The backend's sessions are those with the role, address
-        and application_name of one that is busy during the search, except for psql, pgAdmin and similar tools. Behind a
-        pooler, they are the pooler's. Raises BadInput if the backend does not reconnect.
+        Call this if the backend ignores a new index. A session whose prepared statement has switched to a generic plan
+        keeps to generic plans, which cannot use a B-tree index for `LIKE $1`. The backend's sessions are those with the
+        role, address and application_name of one that is busy during the search, except for psql, pgAdmin and similar
+        tools. Behind a pooler, they are the pooler's. Raises BadInput if the backend does not reconnect within 60 s.
         """
         waiting.wait_for_backend([self.search])
-        statements.end_pooled_sessions(stack, self.search)
-        waiting.wait_for_backend([self.search])
+        ended = sessions.end_pooled_sessions(stack, self.search)
+        waiting.wait_for_backend([self.search], ended_sessions=ended)
 
     def observe_statement(self, stack: Cluster, request: ApiRequest) -> str:
-        """Send a read for two seconds, and return the statement on `table` that pg_stat_activity showed most often.
+        """Send a read, and return the statements on `table` that PostgreSQL has logged for it, separated by semicolons.
 
-        Raises BadInput if there was none, or if `track_activity_query_size` has truncated it.
+        After the login, every node has `log_statement = 'all'` for the moment of one request, so its log also gets the
+        other clients' statements of that moment. The setting is restored after an error or a signal; if Python is
+        killed, the next call restores it, as does the start of lab 4 or 6. The request's token is masked in the result.
+
+        If the setting cannot be changed, or the log is not on stderr in English, this sends the read for two seconds
+        instead, and returns the statement that pg_stat_activity showed most often. `explain` then needs `values`.
+
+        Raises BadInput if there was no statement, or if `track_activity_query_size` has truncated it.
         """
         waiting.wait_for_backend(waiting.list_reads(request))
-        return statements.observe_statement(stack, request, self.table)
+        observed = statements.observe_statements(stack, request, self.table)
+        self._secrets.update(request.prepare_for_load().template.list_secrets())
+        texts = [mask_known_secrets(statement.text, self._secrets) for statement in observed]
+        joined = ";\n".join(text.removesuffix(";") for text in texts)
+        self._observed |= {text: [statement] for text, statement in zip(texts, observed, strict=True)}
+        self._observed[joined] = observed
+        return joined
 
     def explain(self, stack: Cluster, statement: str, values: Sequence[Any] | None = None) -> str:
-        """Run EXPLAIN ANALYZE on the primary, in a read-only transaction, and return a statement's custom plan as text.
+        """Run EXPLAIN ANALYZE on the primary, in a read-only transaction, and return each statement's custom plan.
 
             print(backend.explain(stack, backend.observe_statement(stack, backend.search)))
 
-        `values` are those of `$1`, `$2` and so on, such as `["{first}%", "{last}%", 50]`; the first row of `users`
-        fills the placeholders. By default, a parameter that is compared with a name gets that name, and for LIKE a
-        trailing `%` if the statement has none. The first line shows the values.
+        `statement` is one statement, or a result of `observe_statement`. The schema of `table` is on the search_path.
 
-        Raises BadInput if a value is missing or the server rejects the statement, and ClusterError if a running replica
-        has other indexes on `table` than the primary.
+        `values` are those of `$1`, `$2` and so on, such as `["{first}%", "{last}%", 50]`; the first row of `users`
+        fills the placeholders. By default, they are the values that `observe_statement` saw. The server infers their
+        types, and gets `text` where it cannot. Each plan begins with its values.
+
+        Raises BadInput if a value is missing, a placeholder is unknown or the server rejects the statement, and
+        ClusterError if a running replica has other indexes on `table` than the primary.
         """
         primary = stack.primary()
         for replica in stack.replicas():
             if self._list_indexes(replica) != self._list_indexes(primary):
                 reason = f"the indexes of {self.table} differ from the primary's; check that this replica streams"
                 raise ClusterError(reason, node=replica.name)
-        return statements.explain_statement(primary, statement, values, self.users.iloc[0].to_dict())
+        observed = self._observed.get(statement) or [statements.ObservedStatement(statement)]
+        bindings = plans.choose_values(observed, values, self.users.iloc[0].to_dict())
+        with primary.session() as connection:
+            table = find_user_table(connection, self.table).name
+        return plans.explain_statements(primary, table, observed, bindings, self._secrets)
 
     def check_writes(self, stack: Cluster) -> None:
         """Register users for a second, and raise BadInput unless `labkit.audit` finds their rows on the primary."""

@@ -8,6 +8,8 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
+from labkit._internal.number_formatting import format_quantity
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import becomes_true_within
 from labkit.errors import BadInput, LabkitError
@@ -20,6 +22,7 @@ RESTART_DEADLINE_S = 60.0
 _TRIAL_REQUESTS = 5
 _ROLES = {"get-user": "get", "search-users": "search", "register": "register"}
 _WAIT_ADVICE = "If it has stopped or has lost its database connections, check its log and restart it now."
+_RESTART_BACKEND = make_text_remedy("restart the backend, and make it reconnect when the server ends a session")
 
 
 def list_argument_problems(stack: object, **flags: object) -> list[str]:
@@ -53,8 +56,13 @@ def list_reads(requests: ApiRequest | Sequence[ApiRequest], other_problems: Sequ
     return reads
 
 
-def wait_for_backend(requests: Sequence[ApiRequest], deadline_s: float = RESTART_DEADLINE_S) -> None:
-    """Log in again, and wait until each request succeeds five times. Raises BadInput, early for a rejection."""
+def wait_for_backend(
+    requests: Sequence[ApiRequest], deadline_s: float = RESTART_DEADLINE_S, *, ended_sessions: int = 0
+) -> None:
+    """Log in again, and wait until each request succeeds five times. Raises BadInput, early for a rejection.
+
+    `ended_sessions` is the number of the backend's sessions that labkit has ended since it last served the requests.
+    """
     failures: list[tuple[str, LabkitError]] = []
     first_seen: dict[int, float] = {}
 
@@ -69,6 +77,9 @@ def wait_for_backend(requests: Sequence[ApiRequest], deadline_s: float = RESTART
         is_in_time = becomes_true_within(is_decided, deadline_s, 0.25)
     if not failures:
         return
+    if ended_sessions:
+        ended = f"labkit ended {format_quantity(ended_sessions, 'idle session')} of the backend"
+        raise BadInput(f"{failures[0][1].reason}\n    The backend has failed since {ended}", remedy=_RESTART_BACKEND)
     routes: dict[str, Route] = {}
     with contextlib.suppress(LabkitError):
         routes = fetch_routes(requests[0].api)

@@ -1,87 +1,202 @@
-"""A backend's statement is observed in pg_stat_activity, and explained with values like those that it binds."""
+"""A backend's statements are read from the log, or else from pg_stat_activity, and explained with their values."""
 
 import contextlib
+import re
+import signal
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
-from fixtures.imitated_apis import Backend, serve
+from fixtures.command_line import HANG_DEADLINE_S
+from fixtures.imitated_apis import serve
+from fixtures.search_backend import SEARCH, TABLE, TOKEN, run_backend, search_prefix
 
 import labkit
 from labkit.clusters.waiting import wait_until
-from labkit.kit.backend import statements
-from labkit.kit.backend.discovery.api_discovery import find_api
+from labkit.kit.backend import sessions, statement_logging
 
-USER = {"id": 1, "first": "O'", "last": "77"}
-SEARCH = "SELECT first_name, last_name FROM people WHERE "
+pytestmark = pytest.mark.xdist_group("backend_statements")
+
+NAME = "backend-statements"
+AUTO_CONF = "SELECT name, setting FROM pg_file_settings WHERE sourcefile LIKE '%auto.conf' ORDER BY 1"
 
 
 @pytest.fixture(scope="module")
-def servers():
-    with labkit.cluster(replicas=1) as cluster:
-        cluster.primary().sql(
-            "CREATE TABLE people AS SELECT n::text AS first_name, n::text AS last_name FROM generate_series(1, 9999) n;"
-            "CREATE INDEX people_names ON people (last_name text_pattern_ops); ANALYZE people;"
-            "GRANT ALL ON people TO PUBLIC"
-        )
+def servers(lab_data):
+    del lab_data
+    cluster = labkit.up(NAME, replicas=1)
+    try:
+        cluster.primary().sql(f"{TABLE}; CREATE INDEX people_names ON app.people (last_name text_pattern_ops)")
         cluster.wait_for_catchup()
         yield cluster
+    finally:
+        labkit.down(NAME, purge=True)
 
 
-@pytest.mark.parametrize(
-    ("condition", "values", "first_line"),
-    [
-        ("last_name LIKE $1 AND first_name LIKE $2", None, "-- $1 = '77%', $2 = 'O''%'"),
-        ("first_name LIKE $2 || '%' AND last_name LIKE $1 || '%'", None, "-- $1 = '77', $2 = 'O'''"),
-        ("last_name LIKE $1 LIMIT $2", ["{last}7%", 50], "-- $1 = '777%', $2 = 50"),
-        ("last_name LIKE '77%' AND first_name <> '$1'", None, ""),
-    ],
-)
-def test_plan_uses_the_index_and_shows_its_values(servers, condition, values, first_line):
-    plan = statements.explain_statement(servers.primary(), SEARCH + condition, values, USER)
-    assert "people_names" in plan
-    assert [line for line in plan.splitlines() if line.startswith("--")] == ([first_line] if first_line else [])
+@contextlib.contextmanager
+def configured(node, **settings):
+    node.configure(settings)
+    try:
+        yield
+    finally:
+        node.configure(dict.fromkeys(settings))
 
 
-@pytest.mark.parametrize("values", [None, ["a"], "ab"])
-def test_unknown_value_is_not_guessed(servers, values):
-    with pytest.raises(labkit.BadInput, match="plan_values"):
-        statements.explain_statement(servers.primary(), SEARCH + "last_name = $1 LIMIT $2", values, USER)
+def read_settings(cluster):
+    return [node.sql(AUTO_CONF).to_numpy().tolist() for node in cluster.nodes]
 
 
-def test_statement_that_writes_is_refused(servers):
-    with pytest.raises(labkit.BadInput, match="read-only"):
-        statements.explain_statement(servers.primary(), "DELETE FROM people", None, USER)
+def observe(cluster, backend):
+    return backend.observe_statement(cluster, backend.search)
 
 
-def observe(node, cluster, list_statements):
-    with node.connect() as connection:
+@pytest.mark.parametrize("prepare_threshold", [None, 0])
+def test_every_statement_of_a_search_on_a_replica_is_explained_with_its_values(servers, prepare_threshold):
+    sent = []
 
-        def respond(*_):
-            for statement in list_statements():
-                connection.execute(statement)
-            return 200, []
+    def search(connection, first, last):
+        sent[:] = [first, last]
+        connection.execute("SELECT 'people'")
+        connection.execute(f"{SEARCH}last_name = %s", [TOKEN])
+        connection.execute("SELECT count(*)\nFROM people WHERE last_name LIKE %s", [f"%{last}%"])
+        both = "last_name LIKE %s AND first_name LIKE concat(%t::text, '%%') AND (%s::int IS NULL) LIMIT %s"
+        connection.execute(SEARCH + both, [f"{last}%", first, None, 37])
+        for number in range(3):
+            connection.execute(f"BEGIN; {SEARCH}id = {number}; COMMIT", prepare=False)
 
-        with serve(respond) as url:
-            return statements.observe_statement(cluster, labkit.http(url).get("/search"), "public.people")
+    with run_backend(servers, search, servers.replicas()[0], prepare_threshold=prepare_threshold) as (_, backend):
+        statement = observe(servers, backend)
+        plan = backend.explain(servers, statement)
+    first, last = sent[0].replace("'", "''"), sent[1]
+    assert len(last) == 3
+    token, count, rows, by_id = plan.split("\n\n")
+    assert len(statement.split(";\n")) == 4
+    assert token.startswith("-- $1 = '***'")
+    assert TOKEN not in statement + plan
+    assert count.startswith(f"-- $1 = '%{last}%'\n")
+    assert "Index Cond" not in count
+    assert rows.startswith(f"-- $1 = '{last}%', $2 = '{first}', $3 = NULL, $4 = '37'\n")
+    assert "people_names" in rows
+    assert "(id = 0)" in by_id
 
 
-def test_slowest_statement_is_observed_on_a_replica_although_its_values_vary(servers):
-    def list_statements():
-        search = f"SELECT pg_sleep(0.03) FROM people WHERE first_name <> '{time.monotonic_ns()}' LIMIT 1"
-        return ["SELECT pg_sleep(0.05)", "SELECT pg_sleep(0.005) FROM people LIMIT 1", search]
+def test_write_during_a_search_is_explained_without_running(servers):
+    def search(connection, first, last):
+        connection.execute("UPDATE people SET id = id WHERE id = %s", [1])
+        search_prefix(connection, first, last)
 
-    assert "first_name <> '" in observe(servers.replicas()[0], servers, list_statements)
+    with run_backend(servers, search) as (_, backend):
+        write, read = backend.explain(servers, observe(servers, backend)).split("\n\n")
+        assert "Update on people" in write
+        assert "actual" in read
+        with pytest.raises(labkit.BadInput, match="read-only"):
+            backend.explain(servers, "DELETE FROM people")
+
+
+def test_given_values_get_inferred_types_and_unknown_ones_are_refused(servers):
+    with run_backend(servers, search_prefix) as (_, backend):
+        statement = SEARCH + "id = $1 AND last_name LIKE concat($2, '%') AND ($3 IS NULL OR first_name = $3) LIMIT $4"
+        user = backend.users.iloc[0]
+        plan = backend.explain(servers, statement, ["{id}", "{last}", None, 50])
+        assert plan.startswith(f"-- $1 = '{user['id']}', $2 = '{user['last']}', $3 = NULL, $4 = 50\n")
+        assert re.search(r"Limit \(actual rows=1\b", plan)
+        assert backend.explain(servers, observe(servers, backend), ["ab%"]).startswith("-- $1 = 'ab%'")
+        for values in (None, ["a"], "abcd"):
+            with pytest.raises(labkit.BadInput, match="plan_values"):
+                backend.explain(servers, statement, values)
+        with pytest.raises(labkit.BadInput, match=r"(?s)\{frist\}.*\{lsat\}"):
+            backend.explain(servers, statement, ["{frist}", "{lsat}", "{1}", 1])
+
+
+def test_logging_lasts_for_one_search_without_the_login_and_keeps_the_owners_setting(servers):
+    primary, logged = servers.primary(), []
+
+    def search(connection, first, last):
+        logged.append(connection.execute("SHOW log_statement").fetchone()[0])
+        search_prefix(connection, first, last)
+
+    with configured(primary, log_statement="ddl"), run_backend(servers, search) as (_, backend):
+        before = read_settings(servers)
+        observe(servers, backend)
+        assert read_settings(servers) == before
+    assert logged.count("all") == 1
+
+
+def test_logging_is_restored_after_a_failed_search(servers):
+    def search(connection, first, last):
+        if connection.execute("SHOW log_statement").fetchone() == ("all",):
+            raise psycopg.OperationalError
+        search_prefix(connection, first, last)
+
+    before = read_settings(servers)
+    with run_backend(servers, search) as (_, backend), pytest.raises(labkit.BadInput, match="500"):
+        observe(servers, backend)
+    assert read_settings(servers) == before
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+def test_logging_is_restored_after_a_signal(servers, number):
+    program = f"""
+import signal, sys, labkit
+from labkit.kit.backend.statement_logging import read_logged_calls
+signal.signal(signal.SIGINT, signal.default_int_handler)
+read_logged_calls(labkit.up({NAME!r}), labkit.http(sys.argv[1]).get("/search"))"""
+    before, during = read_settings(servers), []
+
+    def respond(*_):
+        during.extend(read_settings(servers))
+        job.send_signal(number)
+        job.wait(HANG_DEADLINE_S)
+        return 200, []
+
+    with serve(respond) as url, subprocess.Popen([sys.executable, "-c", program, url]) as job:
+        assert job.wait(HANG_DEADLINE_S) == -number
+    assert [["log_statement", "all"] in settings for settings in during] == [True, True]
+    if number == signal.SIGKILL:
+        assert read_settings(servers) != before
+        statement_logging.restore_statement_logging(servers)
+    assert read_settings(servers) == before
+
+
+def test_without_a_readable_log_the_busiest_statement_is_observed_and_needs_values(servers, capsys):
+    def search(connection, _first, last):
+        connection.execute("SELECT pg_sleep(0.05)")
+        connection.execute("SELECT pg_sleep(0.005) FROM people LIMIT 1")
+        connection.execute(
+            f"SELECT pg_sleep(0.03) FROM people WHERE id <> {time.time_ns()} AND %s <> '' LIMIT 1", [last]
+        )
+
+    (replica,) = servers.replicas()
+    with configured(replica, log_min_messages="panic"), run_backend(servers, search, replica) as (_, backend):
+        statement = observe(servers, backend)
+        assert "id <> " in statement
+        assert "log_min_messages" in capsys.readouterr().out
+        with pytest.raises(labkit.BadInput, match="plan_values"):
+            backend.explain(servers, statement)
+        assert "Limit" in backend.explain(servers, statement, ["{last}"])
+
+
+def test_values_that_the_log_may_have_shortened_are_not_used(servers):
+    with configured(servers.primary(), log_parameter_max_length=2), run_backend(servers, search_prefix) as (_, backend):
+        statement = observe(servers, backend)
+        with pytest.raises(labkit.BadInput, match="plan_values"):
+            backend.explain(servers, statement)
 
 
 @pytest.mark.parametrize(
     ("sent", "problem"),
-    [([], "no statement"), ([f"SELECT pg_sleep(0.05) FROM people LIMIT 1 -- {'x' * 1024}"], "track_activity_query")],
+    [("SELECT 1", "no statement"), (f"SELECT pg_sleep(0.05) FROM people LIMIT 1 -- {'x' * 1024}", "track_activity_q")],
 )
 def test_missing_or_truncated_statement_is_refused(servers, sent, problem):
-    with pytest.raises(labkit.BadInput, match=problem):
-        observe(servers.primary(), servers, lambda: sent)
+    with (
+        configured(servers.primary(), log_min_messages="panic"),
+        run_backend(servers, lambda connection, *_: connection.execute(sent)) as (_, backend),
+        pytest.raises(labkit.BadInput, match=problem),
+    ):
+        observe(servers, backend)
 
 
 def test_wait_lasts_until_a_replica_is_idle(servers):
@@ -91,17 +206,17 @@ def test_wait_lasts_until_a_replica_is_idle(servers):
         busy = executor.submit(replica.sql, "SELECT pg_sleep(3)")
         wait_until(lambda: len(replica.sql(sleeping)), 30, "the statement")
         with pytest.raises(labkit.WaitTimeout, match="idle"):
-            statements.wait_for_idle_nodes(servers, 0)
-        statements.wait_for_idle_nodes(servers, 60)
+            sessions.wait_for_idle_nodes(servers, 0)
+        sessions.wait_for_idle_nodes(servers, 60)
         assert busy.done()
 
 
 def test_only_the_backends_sessions_are_ended(servers):
     primary, clients = servers.primary(), "SELECT application_name FROM pg_stat_activity"
     tools = ("psql", "pgAdmin 4 - DB:app", "Patroni heartbeat")
-    with contextlib.ExitStack() as sessions:
+    with contextlib.ExitStack() as stack:
         names = ("app", "app", "idle", *tools)
-        used, _, _, *polling = [sessions.enter_context(primary.connect(application_name=name)) for name in names]
+        used, _, _, *polling = [stack.enter_context(primary.connect(application_name=name)) for name in names]
 
         def respond(*_):
             with contextlib.suppress(psycopg.OperationalError):
@@ -110,24 +225,29 @@ def test_only_the_backends_sessions_are_ended(servers):
             return 200, []
 
         with serve(respond) as url:
-            statements.end_pooled_sessions(servers, labkit.http(url).get("/search"))
+            assert sessions.end_pooled_sessions(servers, labkit.http(url).get("/search")) == 2
         assert set(names) - set(primary.sql(clients)["application_name"]) == {"app"}
 
 
+def test_backend_that_cannot_reconnect_is_told_that_its_sessions_were_ended(servers, monkeypatch):
+    monkeypatch.setattr("labkit.kit.backend.waiting.wait_for_backend.__defaults__", (1.0,))
+    with run_backend(servers, search_prefix, reconnects=False) as (_, backend):
+        with pytest.raises(labkit.BadInput, match="labkit ended 1 idle session") as error:
+            backend.reset_connections(servers)
+        assert "search_path" not in str(error.value)
+
+
 def test_plan_is_refused_while_a_replica_lacks_the_index(servers):
-    primary, (replica,), imitation = servers.primary(), servers.replicas(), Backend()
-    with primary.connect() as connection, serve(imitation.respond) as url:
-        imitation.create_table(connection)
-        given = {"url": url, "table": "Users"}
-        backend = labkit.Backend(servers, find_api(servers, given, may_register=False))
-    servers.wait_for_catchup()
-    replica.sql("SELECT pg_wal_replay_pause()")
-    try:
-        wait_until(lambda: replica.sql("SELECT pg_get_wal_replay_pause_state()").iloc[0, 0] == "paused", 30, "a pause")
-        primary.sql('CREATE INDEX ON "App"."Users" (first_name)')
-        with pytest.raises(labkit.ClusterError, match="indexes"):
-            backend.explain(servers, "SELECT 1")
-    finally:
-        replica.sql("SELECT pg_wal_replay_resume()")
-    servers.wait_for_catchup()
-    assert "Result" in backend.explain(servers, "SELECT 1")
+    primary, (replica,) = servers.primary(), servers.replicas()
+    with run_backend(servers, search_prefix) as (_, backend):
+        replica.sql("SELECT pg_wal_replay_pause()")
+        try:
+            state = "SELECT pg_get_wal_replay_pause_state()"
+            wait_until(lambda: replica.sql(state).iloc[0, 0] == "paused", 30, "a pause")
+            primary.sql("CREATE INDEX ON app.people (first_name, id)")
+            with pytest.raises(labkit.ClusterError, match="indexes"):
+                backend.explain(servers, "SELECT 1")
+        finally:
+            replica.sql("SELECT pg_wal_replay_resume()")
+        servers.wait_for_catchup()
+        assert "Result" in backend.explain(servers, "SELECT 1")

@@ -111,20 +111,21 @@ class StackRecords:
         return saved_at, nodes
 
     def write_settings(self, saved_at: float, nodes: dict[str, dict[str, str | None]]) -> None:
-        if nodes:
-            self._write("settings", [saved_at, nodes])
-        else:
-            self._get_path("settings").unlink(missing_ok=True)
+        self._write_or_remove("settings", [saved_at, nodes] if nodes else None)
 
     def read_cpu_limits(self) -> dict[str, float | None]:
         """Return the argument of `limit_cpu` that restores each node which a lab has limited."""
         return dict(self._read("cpus") or {})
 
     def write_cpu_limits(self, limits: dict[str, float | None]) -> None:
-        if limits:
-            self._write("cpus", limits)
-        else:
-            self._get_path("cpus").unlink(missing_ok=True)
+        self._write_or_remove("cpus", limits)
+
+    def read_log_statement(self) -> dict[str, str | None]:
+        """Return the log_statement of postgresql.auto.conf on each node whose statements labkit is logging."""
+        return dict(self._read("log_statement") or {})
+
+    def write_log_statement(self, values: dict[str, str | None]) -> None:
+        self._write_or_remove("log_statement", values)
 
     def read_members(self) -> list[str]:
         return list(self._read("members") or ())
@@ -140,6 +141,12 @@ class StackRecords:
         with contextlib.suppress(OSError, ValueError):
             return json.loads(self._get_path(kind).read_text(encoding="utf-8"))
         return None
+
+    def _write_or_remove(self, kind: str, content: object) -> None:
+        if content:
+            self._write(kind, content)
+        else:
+            self._get_path(kind).unlink(missing_ok=True)
 
     def _write(self, kind: str, content: object) -> None:
         private_folders.create_private_folder(self._get_path(kind).parent)

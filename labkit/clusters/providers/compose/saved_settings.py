@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
@@ -48,7 +48,7 @@ def _restore_or_warn(stack: Cluster) -> None:
     records = StackRecords.of(get_control(stack.nodes[0]))
     saved_at, pending = records.read_settings()
     running = [name for name, role in stack.roles().items() if role and name in pending]
-    unchanged = [name for name in running if _read_auto_conf(stack.node(name)) == pending[name]]
+    unchanged = [name for name in running if read_auto_conf(stack.node(name)) == pending[name]]
     # A record of an unchanged node would later revert what its owner sets meanwhile.
     records.write_settings(saved_at, {name: values for name, values in pending.items() if name not in unchanged})
     has_changes = not running or running != unchanged
@@ -60,7 +60,7 @@ def save_replication_settings(stack: Cluster) -> None:
     """Record the settings of each running node that has no pending record."""
     records = StackRecords.of(get_control(stack.nodes[0]))
     saved_at, pending = records.read_settings()
-    current = {name: _read_auto_conf(stack.node(name)) for name, role in stack.roles().items() if role}
+    current = {name: read_auto_conf(stack.node(name)) for name, role in stack.roles().items() if role}
     records.write_settings(saved_at or time.time(), current | pending)
 
 
@@ -74,15 +74,16 @@ def restore_replication_settings(stack: Cluster) -> bool:
     roles = stack.roles() if pending else {}
     if "primary" in roles.values() and not (failover and failover.promoted_at > saved_at):
         for node in [node for node in stack.nodes if node.name in pending and roles[node.name]]:
-            if changes := dict(pending.pop(node.name).items() - _read_auto_conf(node).items()):
+            if changes := dict(pending.pop(node.name).items() - read_auto_conf(node).items()):
                 node.configure(changes)
         records.write_settings(saved_at, pending)
     return not pending
 
 
-def _read_auto_conf(node: Node) -> dict[str, str | None]:
+def read_auto_conf(node: Node, names: Sequence[str] = _NAMES) -> dict[str, str | None]:
+    """Return the value of each setting in postgresql.auto.conf; None if that file lacks it."""
     with node._own_session() as connection:
-        return dict.fromkeys(_NAMES) | dict(connection.execute(_QUERY, [_NAMES]))
+        return dict.fromkeys(names) | dict(connection.execute(_QUERY, [list(names)]))
 
 
 @interrupts.restoring_block

@@ -1,0 +1,90 @@
+"""The sessions of a backend, as pg_stat_activity shows them."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
+from labkit.kit.backend.discovery.rejected_requests import announce_long_wait
+from labkit.kit.backend.probe import run_probe
+from labkit.kit.http_api import ApiRequest
+
+CLIENT = "(usename, client_addr, application_name)::text"
+"""The expression by which sessions in pg_stat_activity count as those of one client."""
+ClientsByNode = dict[str, list[str]]
+
+_OTHER_SESSIONS = "backend_type = 'client backend' AND datname = current_database() AND pid <> pg_backend_pid()"
+_ACTIVE = f"SELECT query FROM pg_stat_activity WHERE state = 'active' AND {_OTHER_SESSIONS}"
+# These tools may poll while the backend is busy, as psql does with \watch. Their sessions may hold temporary tables.
+_BUSY_CLIENTS = f"""
+SELECT DISTINCT {CLIENT} FROM pg_stat_activity
+WHERE {_OTHER_SESSIONS} AND state_change > %s
+    AND application_name !~* '^(psql|pgcli|pgAdmin|DBeaver|DataGrip|Patroni)'"""
+_END_IDLE_SESSIONS = f"""
+SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_activity
+WHERE {_OTHER_SESSIONS} AND state = 'idle' AND {CLIENT} = ANY(%s)"""
+POOL_USERS, _POOL_S = 16, 1.0
+_IDLE_SAMPLES, _IDLE_INTERVAL_S = 50, 0.02
+_IDLE_DEADLINE_S = 60.0
+
+
+def list_running_nodes(stack: Cluster) -> list[Node]:
+    return [stack.primary(), *stack.replicas()]
+
+
+@contextlib.contextmanager
+def open_sessions(stack: Cluster) -> Iterator[dict[str, sql.Connection]]:
+    """Yield a connection to each running node, by the node's name."""
+    with contextlib.ExitStack() as sessions:
+        yield {node.name: sessions.enter_context(node._own_session()) for node in list_running_nodes(stack)}
+
+
+@contextlib.contextmanager
+def watch_activity(stack: Cluster) -> Iterator[Callable[[], list[str]]]:
+    """Yield a function that lists the active statements of other clients, on all running nodes."""
+    with open_sessions(stack) as connections:
+        yield lambda: [query for connection in connections.values() for (query,) in connection.execute(_ACTIVE)]
+
+
+def wait_for_idle_nodes(stack: Cluster, deadline_s: float) -> None:
+    """Wait until no node has had an active statement for a second. Raises WaitTimeout."""
+    awaited = "the database to become idle"
+    advice = "The backend may still be serving abandoned requests, which a restart of the backend discards."
+    with watch_activity(stack) as list_active, announce_long_wait(awaited, deadline_s, advice):
+
+        def stays_idle() -> bool:
+            for _ in range(_IDLE_SAMPLES):
+                if list_active():
+                    return False
+                time.sleep(_IDLE_INTERVAL_S)
+            return True
+
+        wait_until(stays_idle, deadline_s, f"{awaited}, as pg_stat_activity shows it")
+
+
+def find_backend_clients(stack: Cluster, send_requests: Callable[[], object]) -> ClientsByNode:
+    """Return the clients, by role, address and application_name, that are busy during `send_requests`."""
+    with open_sessions(stack) as connections:
+        starts = {name: sql.fetch_row(each, "SELECT clock_timestamp()") for name, each in connections.items()}
+        send_requests()
+        return {
+            name: [client for (client,) in connection.execute(_BUSY_CLIENTS, starts[name])]
+            for name, connection in connections.items()
+        }
+
+
+def end_pooled_sessions(stack: Cluster, request: ApiRequest) -> int:
+    """End the idle sessions of each client that is busy during a request, and return their number."""
+    clients = find_backend_clients(stack, lambda: run_probe(request, POOL_USERS, _POOL_S))
+    wait_for_idle_nodes(stack, _IDLE_DEADLINE_S)
+    ended = 0
+    with open_sessions(stack) as connections:
+        for name, connection in connections.items():
+            ended += connection.execute(_END_IDLE_SESSIONS, [clients.get(name, [])]).rowcount
+    run_probe(request, POOL_USERS, _POOL_S)  # A pool may notice each ended session only when a request fails.
+    return ended
