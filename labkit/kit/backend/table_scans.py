@@ -39,7 +39,7 @@ _TABLES = "SELECT array(SELECT relname::text FROM pg_stat_user_tables)"
 _WINDOW_S, _PAUSE_S = 1.1, 0.02
 _COUNT_S = 3.0
 _MAX_BACKGROUND_SHARE = 0.05
-_IDLE_REPORT_S = 10.5  # PGSTAT_IDLE_INTERVAL, and a margin. No view shows whether a session has unreported counts.
+IDLE_REPORT_S = 10.5  # PGSTAT_IDLE_INTERVAL, and a margin. No view shows whether a session has unreported counts.
 _AGREEING_WINDOWS, _MAX_WINDOWS = 3, 11
 _MAX_ROW_SPREAD = 4  # A window misses the rows that its sessions have not reported yet.
 _MIN_SCANS = 0.4  # per request; below 1, because a window's last scans are reported in the next one
@@ -92,7 +92,7 @@ def _count_scanned_rows(stack: Cluster, request: ApiRequest) -> tuple[int, float
 
 def _read_rows_after_pause(stack: Cluster) -> tuple[float, float]:
     """Wait until all idle sessions have reported. Return the sum of scanned rows, and the monotonic time."""
-    time.sleep(_IDLE_REPORT_S)
+    time.sleep(IDLE_REPORT_S)
     with _open_sessions(stack) as groups:
         return _read_counters(groups)[SCANNED_ROWS], time.monotonic()
 

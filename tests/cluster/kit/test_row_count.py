@@ -37,7 +37,7 @@ def backend():
 @pytest.fixture
 def short_windows(monkeypatch):
     """Shorten the waits, which suffices for a session that ends, and so reports its scans at once."""
-    for name, seconds in {"_WINDOW_S": 0.3, "_COUNT_S": 0.3, "_IDLE_REPORT_S": 1.5}.items():
+    for name, seconds in {"_WINDOW_S": 0.3, "_COUNT_S": 0.3, "IDLE_REPORT_S": 1.5}.items():
         monkeypatch.setattr(table_scans, name, seconds)
 
 

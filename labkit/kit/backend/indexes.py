@@ -1,0 +1,69 @@
+"""The indexes of a database, and their scans on all nodes, from pg_stat_user_indexes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import becomes_true_within
+from labkit.kit.backend import sessions
+from labkit.kit.backend.table_scans import IDLE_REPORT_S
+
+# A partition's index is listed under the index of the partitioned table.
+_INDEXES = """
+SELECT indexrelid, relname::text, pg_get_indexdef(indexrelid),
+    coalesce((SELECT sum(pg_relation_size(relid)) FROM pg_partition_tree(indexrelid)), pg_relation_size(indexrelid))
+FROM pg_index JOIN pg_class c ON c.oid = indexrelid JOIN pg_namespace n ON n.oid = relnamespace
+WHERE nspname !~ '^(pg_|information_schema)' AND NOT relispartition ORDER BY indexrelid"""
+_SCANS = """
+SELECT coalesce(sum(idx_scan), 0)::bigint FROM pg_stat_user_indexes
+WHERE coalesce(pg_partition_root(indexrelid), indexrelid)::oid = ANY(%s::oid[])"""
+# A database with ICU or the built-in provider has its locale in daticulocale (PostgreSQL 15 and 16) or datlocale.
+_COLLATION = """
+SELECT coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale', datcollate::text)
+FROM pg_database d WHERE datname = current_database()"""
+
+
+class Index(NamedTuple):
+    """An index, with the statement that creates it."""
+
+    oid: int
+    name: str
+    definition: str
+    size_bytes: int
+
+
+def list_indexes(connection: sql.Connection) -> list[Index]:
+    """List the indexes on the user's tables."""
+    rows = connection.execute(_INDEXES)
+    return [
+        Index(oid, name, definition.replace(" ON ONLY ", " ON ", 1), int(size)) for oid, name, definition, size in rows
+    ]
+
+
+def exclude_indexes(indexes: Collection[Index], others: Collection[Index]) -> list[Index]:
+    """Return those `indexes` that are not among `others`. An index that was dropped and created again is a new one."""
+    excluded = {index.oid for index in others}
+    return [index for index in indexes if index.oid not in excluded]
+
+
+def read_collation(connection: sql.Connection) -> str:
+    """Return the database's default collation."""
+    return str(sql.fetch_row(connection, _COLLATION)[0])
+
+
+def count_scans(stack: Cluster, indexes: Collection[Index], expected: float = 0) -> int:
+    """Return the sum of idx_scan over `indexes` and all running nodes.
+
+    An idle session reports its last scans up to 10 s late. Wait for these while the sum is below `expected`.
+    """
+    oids = [index.oid for index in indexes]
+    with sessions.open_sessions(stack) as connections:
+
+        def count() -> int:
+            return sum(sql.fetch_row(connection, _SCANS, [oids])[0] for connection in connections.values())
+
+        becomes_true_within(lambda: count() >= expected, IDLE_REPORT_S, 0.25)
+        return count()
