@@ -376,3 +376,26 @@ def test_kept_containers_are_removed_when_the_kernel_is_killed(start_kernel):
     kernel.process.kill()
     wait_for_exit(guard)
     assert_nothing_is_left("docker")
+
+
+@needs("docker")
+def test_example_stays_after_the_last_cell_until_its_kernel_ends(start_kernel):
+    kernel = start_kernel()
+    kernel.run(
+        f"""{read_parameters(6)}
+import labkit
+from labkit.course.labs.own_stack.example_stack import compose_example
+cluster_name = {NAME!r}
+job = labkit.start_lab(6, revision=2)
+compose_example(cluster_name, "up --detach db-primary", USERS="50")
+"""
+    )
+    try:
+        assert "stays for your own queries" in kernel.run("job.finish()")
+        assert example_stack.has_containers_or_volumes(NAME)
+        (guard,) = kernel.list_guards()
+        kernel.process.kill()
+        wait_for_exit(guard)
+        assert not example_stack.has_containers_or_volumes(NAME)
+    finally:
+        example_stack.compose_example(NAME, "down --volumes --timeout=1")

@@ -91,6 +91,15 @@ class LabReservation:
         if self._owns_servers and self._guard is None:
             _start_new_kernel_guard(self._provider, self._name, reservation.STOP_KEPT, self._guard_module)
 
+    def keep_example(self) -> bool:
+        """Have a guard delete the example stack when this kernel ends, and say so. Return False if none can start."""
+        try:
+            _start_new_kernel_guard(self._provider, self._name, reservation.PURGE_KEPT, self._guard_module)
+        except OSError:
+            return False
+        progress.print_notice(f"The example {self._name} stays for your own queries, until this kernel ends.")
+        return True
+
     def _exists(self) -> bool:
         if self._is_stack:
             return example_stack.has_containers_or_volumes(self._name)
