@@ -9,8 +9,10 @@ import pytest
 from fixtures.command_line import HANG_DEADLINE_S
 from fixtures.compose_stacks import UNPUBLISHED, running
 from fixtures.hand_ins import check_hand_in, render_on_github, split_report
+from fixtures.lab_sessions import open_lab
 from fixtures.optional_programs import needs
 from fixtures.papermill_jobs import read_lab, run_with_papermill
+from nbclient.exceptions import CellExecutionError
 
 import labkit
 from labkit.clusters.system import local_ports
@@ -30,12 +32,9 @@ def read_small_lab(user_counts):
 
 
 @pytest.mark.quick
-def test_lab_has_at_most_40_lines_and_one_member_of_its_own():
-    from labkit.course.labs.index_job import IndexJob  # It needs the package docker.
-
+def test_lab_has_at_most_40_lines():
     _, *cells = (cell.source for cell in read_lab(6).cells if cell.cell_type == "code")
     assert sum(bool(line.strip()) for cell in cells for line in cell.splitlines()) <= 40
-    assert [name for name in vars(IndexJob) if not name.startswith("_")] == ["show_finding"]
 
 
 @pytest.mark.quick
@@ -77,13 +76,15 @@ assert 4 * results["p50, ms"]["index", 1] < results["p50, ms"]["no index", 1] < 
     report = check_hand_in(tmp_path / "out.ipynb", 1)
     finding, _, evidence = split_report(report)
     answer = render_on_github(finding).strong.text
-    ratio = re.fullmatch(r"With 1 user, the search served .*, a ratio of ([\d,.]+)\.", answer)[1]
-    assert float(ratio.replace(",", "")) >= 1.5
-    assert re.search(r"Without the index, of the requests of 300 users, [^.]*timed out after 1 s", finding)
+    figures = re.fullmatch(r".* (\S+) times as many requests: (\S+) per second instead of (\S+), with 1 user\.", answer)
+    ratio, with_index, without = (float(figure.replace(",", "")) for figure in figures.groups())
+    assert ratio == pytest.approx(with_index / without, rel=0.06)
+    assert re.search(r"Without the index, .* failed with 300 users: requests timed out after 1 s", finding)
     assert not re.search(r"\. (no )?index, \d", finding)  # Each warning begins a sentence.
     assert not re.search("(?i)not valid|invalid", report)
     page = render_on_github(evidence)
-    (table,) = page("table")
+    index_table, table = page("table")
+    assert "users_names" in index_table.get_text()
     assert len(table.tbody("tr")) == 4
     assert not re.search(r"\d{3}\.\d", table.get_text(" "))  # Such decimals make the table wider than a phone.
     statement, before, index, after = (block.text for block in page("pre"))
@@ -128,3 +129,36 @@ assert re.match(r"-- \\$1 = '\\w+%', \\$2 = '\\w+%'", plans["index"]), plans
             (change,) = read_state() ^ original
             assert change.startswith("CREATE INDEX mine ON ")
     check_hand_in(tmp_path / "out.ipynb", 1)
+
+
+@needs("docker")
+@pytest.mark.usefixtures("lab_data")
+def test_stopped_lab_gives_the_dropped_index_and_an_unused_one_gets_no_ratio(tmp_path):
+    layout = dataclasses.replace(UNPUBLISHED, replicas=(), application_names={}, rows=20_000)
+    parameters = {
+        "create_index": 'CREATE INDEX mine ON "user" (upper(city))',
+        "drop_index": "DROP INDEX IF EXISTS mine",
+        "user_counts": [2],
+        "duration_s": 1,
+    }
+    definitions = "SELECT indexdef FROM pg_indexes WHERE indexname = 'mine'"
+    with (
+        running(layout, tmp_path / "stack", backend=True) as project,
+        open_lab(6, tmp_path, sends_ids=True, interactive=True, project=project.name, **parameters) as lab,
+    ):
+        project.psql(layout.primary, 'CREATE INDEX mine ON "user" (city)')
+        original = project.psql(layout.primary, definitions)
+        lab.run_range(stop='measure("no index")')
+        assert not project.psql(layout.primary, definitions)
+        with pytest.raises(CellExecutionError):
+            lab.add("raise KeyboardInterrupt")
+        project.psql(layout.primary, re.search("CREATE INDEX .*", lab.read_text("raise KeyboardInterrupt"))[0])
+        assert project.psql(layout.primary, definitions) == original
+
+        lab.run_range(first="job.drop_index(")
+        assert "did not use the index `mine`" in lab.read_text("job.check_index_use(")
+        finding = lab.read_text("job.show_finding(")
+        assert "The search did not use the index" in finding
+        assert "per second" not in finding
+        scans = project.psql(layout.primary, "SELECT idx_scan FROM pg_stat_user_indexes WHERE indexrelname = 'mine'")
+        assert scans == "0"

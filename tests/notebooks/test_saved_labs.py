@@ -7,6 +7,7 @@ import nbformat
 import pytest
 from fixtures.command_line import HANG_DEADLINE_S
 from fixtures.hand_ins import run_hand_in
+from fixtures.optional_programs import needs
 from fixtures.papermill_jobs import run_with_papermill
 from releases import labs
 
@@ -128,3 +129,13 @@ def test_saved_lab_2_runs_through_to_its_hand_in(tmp_path):
     checks = "assert audit.acknowledged > 0 and audit.lost == 0, audit"
     report = run_saved_lab(2, tmp_path, checks, vus=3, duration_s=1)
     assert "acknowledged" in report
+
+
+@pytest.mark.before_release
+@needs("docker")
+@pytest.mark.usefixtures("lab_data")
+def test_saved_lab_6_runs_through_to_its_hand_in(tmp_path, monkeypatch):
+    monkeypatch.setenv("USERS", "50000")
+    checks = "assert plans['index'].startswith('-- $1 = '), plans"
+    report = run_saved_lab(6, tmp_path, checks, duration_s=1, timeout_s=2)
+    assert "idx_scan" in report

@@ -7,7 +7,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from labkit._internal.number_formatting import (
+    MIB,
+    format_count,
     format_duration,
+    format_min_to_max,
     format_number,
     format_percent,
     format_quantity,
@@ -15,23 +18,26 @@ from labkit._internal.number_formatting import (
 )
 from labkit.analysis import frames
 from labkit.analysis.charts.notebook_output import CellOutput
-from labkit.analysis.frames.observed_facts import list_run_facts
+from labkit.analysis.frames.observed_facts import describe_max_connections, find_refused_connections, list_run_facts
 from labkit.analysis.frames.utilisation_and_validity import validity_problems
 from labkit.analysis.summaries.run_warnings import group_warnings
 from labkit.course.labs import lab_report
 from labkit.course.provenance import kernel_page
 from labkit.errors import BadInput
-from labkit.kit.backend.failed_requests import is_wrong_request
-from labkit.results.checkers.offered_load import MAX_ERROR_SHARE, has_too_many_errors
+from labkit.kit.backend.failed_requests import compute_failed_share, has_wrong_requests
+from labkit.kit.backend.index_use import IndexUse, count_planned_scans
+from labkit.kit.backend.plans import Plan
+from labkit.results.checkers.offered_load import has_too_many_errors
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import CONTAINER_EXIT_TAG
 from labkit.results.schema.base import DEADLINE_EXCEEDED
 from labkit.results.store import Run
 
-_BEFORE, _AFTER = "no index", "index"
-_STEPS = {_BEFORE: "Without the index", _AFTER: "With the index"}
+BEFORE, AFTER = "no index", "index"
+_STEPS = {BEFORE: "Without the index", AFTER: "With the index"}
+_MIN_CLEAR_RATIO = 1.5  # Single loads of one configuration can differ by tens of percent.
 # `Parallel Seq Scan on users` or `Bitmap Index Scan on users_names`, or `Index Scan using users_pkey`
-_SCAN = re.compile(r"(?:Parallel )?(?:Seq|Bitmap Index|Index|Index Only) Scan(?: Backward)? (?:on|using) \S+")
+_SCAN = re.compile(r'(?:Parallel )?(?:Seq|Bitmap Index|Index|Index Only) Scan(?: Backward)? (?:on|using) (?:".+?"|\S+)')
 
 
 class _Pair(NamedTuple):
@@ -52,32 +58,49 @@ class _Pair(NamedTuple):
 
 def is_only_overloaded(run: Run) -> bool:
     """Return whether requests that timed out or failed under load are the only reason why a run is not valid."""
-    errors = frames.errors(run)
-    has_failures = not errors.empty or has_too_many_errors(run._blocks_of(LoadBlock))
-    wrong = errors.loc[[is_wrong_request(code) for code in errors["sqlstate"]], "requests"].sum()
-    has_wrong_requests = wrong > MAX_ERROR_SHARE * run.table()["requests"].sum()
+    has_failures = not frames.errors(run).empty or has_too_many_errors(run._blocks_of(LoadBlock))
     has_crashed = any(fact.tag == CONTAINER_EXIT_TAG for fact in list_run_facts(run))
-    has_other_problem = has_wrong_requests or has_crashed or bool(validity_problems(run))
+    has_other_problem = has_wrong_requests(run) or has_crashed or bool(validity_problems(run))
     return bool(run.answer.problems) and has_failures and not has_other_problem
 
 
-def build_finding(runs: Mapping[str, Sequence[Run]], plans: Mapping[str, str]) -> CellOutput:
-    """Render the answer, and a line for each subject. Raises BadInput if a step is missing."""
+def check_steps(runs: Mapping[str, Sequence[Run]], plans: Mapping[str, str]) -> None:
+    """Raise BadInput unless both steps have loads and a plan."""
     if missing := [step for step in _STEPS if not runs.get(step) or step not in plans]:
         raise BadInput(f"the loads or the plan of “{missing[0]}” are missing; run that cell first")
+
+
+def build_finding(runs: Mapping[str, Sequence[Run]], plans: Mapping[str, str], use: IndexUse) -> CellOutput:
+    """Render the answer, and a line for each subject. An index that the search ignored gets no ratio."""
     named = {f"{step}, {_name_users(_count_users(run))}": run for step in _STEPS for run in runs[step]}
     overloaded = {name: run for name, run in named.items() if is_only_overloaded(run)}
     others = {name: run for name, run in named.items() if name not in overloaded}
-    pairs = _pair_valid_loads(runs[_BEFORE], runs[_AFTER])
+    pairs = [] if use.is_ignored else _pair_valid_loads(runs[BEFORE], runs[AFTER])
     lines = {
-        "Throughput": _describe_ratios(pairs),
+        "Throughput": _describe_throughput(pairs),
         "Latency": _describe_latency(pairs[-1]) if pairs else "",
-        "Overload": _describe_overload(runs),
-        "Plan": _describe_plans(plans[_BEFORE], plans[_AFTER]),
-        "Comparison": "Each figure comes from one load, without a confidence interval: a ratio near 1 may be noise.",
-        "Warnings": " ".join(text[0].upper() + text[1:] for text in _list_warnings(others, overloaded)),
+        "Overload": " ".join(filter(None, (_describe_overload(step, runs[step]) for step in _STEPS))),
+        "Plan": _describe_plans(plans[BEFORE], plans[AFTER], use),
+        "Index": _describe_index(use),
+        "Warnings": [text[0].upper() + text[1:] for text in _list_warnings(others, overloaded)],
     }
-    return lab_report.build_finding_list(lines, others, _answer(pairs))
+    return lab_report.build_finding_list(
+        lines, others, describe_ignored_index(use) if use.is_ignored else _answer(pairs)
+    )
+
+
+def describe_ignored_index(use: IndexUse) -> str:
+    """Say that the search did not use the index, or scanned it for only a few of the requests."""
+    names = join_with_and(f"`{index.name}`" for index in use.indexes)
+    subject = f"the index {names}" if len(use.indexes) == 1 else f"the indexes {names}"
+    if use.scans == 0:
+        return f"The search did not use {subject}."
+    searches = format_quantity(use.searches, "search", "searches")
+    return f"Most searches did not use {subject}: {searches} caused {format_quantity(use.scans, 'scan')}."
+
+
+def format_size(use: IndexUse) -> str:
+    return f"{format_number(sum(index.size_bytes for index in use.indexes) / MIB)} MiB"
 
 
 def _count_users(run: Run) -> int:
@@ -95,20 +118,28 @@ def _pair_valid_loads(before: Sequence[Run], after: Sequence[Run]) -> list[_Pair
 
 
 def _answer(pairs: Sequence[_Pair]) -> str:
-    """Give the figures at the most users, and no verdict: single loads have no confidence interval."""
+    """Give the figures at the most users. Single loads have no confidence interval, so a small ratio is no gain."""
     if not pairs:
-        return "The loads give no ratio, because at each number of users, one of the two had too many failed requests."
+        return (
+            "The loads cannot be compared: at each number of users, at least one of the two is overloaded or not valid."
+        )
     pair = pairs[-1]
     before, after = map(format_number, pair.read_figures("requests_per_s"))
-    figures = f"{before} requests per second without the index and {after} with it"
-    return f"With {_name_users(pair.users)}, the search served {figures}, a ratio of {format_number(pair.ratio, 2)}."
+    users = _name_users(pair.users)
+    if pair.ratio < _MIN_CLEAR_RATIO:
+        return f"With {users}, the search served {after} requests per second with the index, and {before} without it."
+    gain = f"{format_number(pair.ratio, 2)} times as many requests"
+    return f"With the index, the search served {gain}: {after} per second instead of {before}, with {users}."
 
 
-def _describe_ratios(pairs: Sequence[_Pair]) -> str:
-    if len(pairs) < 2:
-        return ""
-    ratios = join_with_and(f"{format_number(pair.ratio, 2)} with {_name_users(pair.users)}" for pair in pairs)
-    return f"The ratio of the throughput with the index to that without was {ratios}."
+def _describe_throughput(pairs: Sequence[_Pair]) -> str:
+    """Give the figures at the numbers of users that the answer lacks."""
+    clauses = [
+        f"from {' to '.join(map(format_number, pair.read_figures('requests_per_s')))} with {_name_users(pair.users)}"
+        for pair in pairs[:-1]
+    ]
+    figures = f"The requests per second went {', and '.join(clauses)}. " if clauses else ""
+    return f"{figures}Each figure is one load, so a small difference may be noise." if pairs else ""
 
 
 def _describe_latency(pair: _Pair) -> str:
@@ -116,40 +147,52 @@ def _describe_latency(pair: _Pair) -> str:
     return f"With {_name_users(pair.users)}, the median went from {p50}, and p99 from {p99}."
 
 
-def _describe_overload(runs: Mapping[str, Sequence[Run]]) -> str:
-    """Give the shares of failed requests in each overloaded load; empty if there is none."""
-    failures = {step: [_describe_failures(run) for run in runs[step] if is_only_overloaded(run)] for step in _STEPS}
-    if not any(failures.values()):
+def _describe_overload(step: str, loads: Sequence[Run]) -> str:
+    """Describe a series' overloaded loads in one sentence, with the observed causes; empty if there is none."""
+    overloaded = sorted(filter(is_only_overloaded, loads), key=_count_users)
+    if not overloaded:
         return ""
-    sentences = [f"{_STEPS[step]}, {'; '.join(clauses)}." for step, clauses in failures.items() if clauses]
-    method = "Such a load gets no ratio. A timeout counts with its wait, so the latency is then a lower bound."
-    return " ".join([*sentences, method])
+    *fewer, most = map(_count_users, overloaded)
+    users = join_with_and([*map(format_count, fewer), _name_users(most)])
+    shares = format_min_to_max(map(compute_failed_share, overloaded), format_percent)
+    sentence = f"{_STEPS[step]}, {shares} of the requests failed with {users}"
+    causes = dict.fromkeys(cause for run in overloaded for cause in _list_failure_causes(run))
+    return f"{sentence}: {', and '.join(causes)}." if causes else f"{sentence}."
 
 
-def _describe_failures(run: Run) -> str:
-    errors, requests = frames.errors(run), run.table()["requests"].sum()
-    is_timeout = errors["sqlstate"] == DEADLINE_EXCEEDED
-    counts = {
-        f"timed out after {run.parameters['timeout_s']:g} s": errors.loc[is_timeout, "requests"].sum(),
-        "got an error": errors.loc[~is_timeout, "requests"].sum(),
-    }
-    shares = [f"{format_percent(count / requests)} {outcome}" for outcome, count in counts.items() if count]
-    users = _name_users(_count_users(run))
-    return f"of the requests of {users}, {join_with_and(shares) if shares else 'none succeeded'}"
+def _list_failure_causes(run: Run) -> Iterator[str]:
+    codes, refused = set(frames.errors(run)["sqlstate"]), find_refused_connections(run)
+    if DEADLINE_EXCEEDED in codes:
+        yield f"requests timed out after {run.parameters['timeout_s']:g} s"
+    if refused.count:
+        yield f"PostgreSQL refused connections{describe_max_connections(run, refused.nodes)}"
+    elif codes - {DEADLINE_EXCEEDED}:
+        yield "requests got an error"
 
 
-def _describe_plans(before: str, after: str) -> str:
+def _describe_plans(before: str, after: str, use: IndexUse) -> str:
     first, second = (", ".join(f"`{scan}`" for scan in dict.fromkeys(_SCAN.findall(plan))) for plan in (before, after))
     if not (first and second):  # as for a call of a function
         return ""
-    return f"The plan has {first} both without and with the index." if first == second else f"{first} became {second}."
+    values = f"With `{after.bindings}`, the" if isinstance(after, Plan) and after.bindings else "The"
+    if first == second:
+        return f"{values} plan has {first}, both without and with the index."
+    if use.is_ignored and count_planned_scans(after, use.indexes):
+        return f"{values} plan of `EXPLAIN` has {second}, unlike most of the backend's searches."
+    return f"{values} plan changed from {first} to {second}."
+
+
+def _describe_index(use: IndexUse) -> str:
+    searches = format_quantity(use.searches, "successful search", "successful searches")
+    scans = f"`idx_scan` rose by {format_count(use.scans)} during {searches} and the warm-ups"
+    return f"The size is {format_size(use)}, and {scans}. The database's collation is `{use.collation}`."
 
 
 def _list_warnings(runs: Mapping[str, Run], overloaded: Mapping[str, Run]) -> Iterator[str]:
-    """Yield each warning once, also of the student's own loads. An overloaded load has only its observed facts."""
+    """Yield each warning once, also of the student's own loads. An overloaded load has only observed facts."""
     known = {run.id for run in (*runs.values(), *overloaded.values())}
     added = {f"your load {run.label or run.path.name}": run for run in kernel_page.list_added_runs()}
     for warning in group_warnings({**runs, **{name: run for name, run in added.items() if run.id not in known}}):
         yield f"{warning.runs}: {warning.text}"
     for name, run in overloaded.items():
-        yield from (f"{name}: {fact.phrase}." for fact in list_run_facts(run))
+        yield from (f"{name}: {fact.phrase}." for fact in list_run_facts(run) if not fact.is_connection_limit)

@@ -395,6 +395,7 @@ class IndexLab(ComposeLab):
         "duration_s": "measured seconds per load",
         "timeout_s": "seconds after which a request times out",
     }
+    supported_revisions = (1, 2)
 
     cluster_name: str = "lab-6-example"
     create_index: str = ""

@@ -37,12 +37,18 @@ def build_finding(sentences: Sequence[str], runs: Mapping[str, Run]) -> CellOutp
     return build_html_output(tag("strong", render_inline_code(first)) + " " + render_inline_code(" ".join(others)))
 
 
-def build_finding_list(lines: Mapping[str, str], runs: Mapping[str, Run], answer: str = "") -> CellOutput:
+def build_finding_list(lines: Mapping[str, str | list[str]], runs: Mapping[str, Run], answer: str = "") -> CellOutput:
     """Render a finding: any invalid runs and stale replicas, the `answer` in bold, and a line for each subject."""
     lines = {**lines, "Disturbed": _name_disturbed_runs(runs)}
-    items = [tag("li", tag("b", f"{name}."), " ", render_inline_code(text)) for name, text in lines.items() if text]
+    items = [tag("li", tag("b", f"{name}."), " ", _render_line(text)) for name, text in lines.items() if text]
     headlines = [tag("strong", render_inline_code(text)) for text in (*name_unreliable_runs(runs), answer) if text]
     return build_html_output(*headlines, tag("ul", Markup("\n").join(items)))
+
+
+def _render_line(text: str | list[str]) -> Markup:
+    if isinstance(text, str):
+        return render_inline_code(text)
+    return tag("ul", Markup("\n").join(tag("li", render_inline_code(item)) for item in text))
 
 
 def _name_disturbed_runs(runs: Mapping[str, Run]) -> str:
