@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+import shutil
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -69,11 +70,23 @@ def _find_newest_comparable(folder: Path) -> Path:
     return max(run for run in workloads if workloads[run] & workloads[min(workloads)])
 
 
+def _copy_with_other_parameters(sample: Path, folder: Path) -> Path:
+    """Copy a sample and change two of its parameters, so that a comparison lists them and warns."""
+    copy = shutil.copytree(sample, folder / sample.parent.name / sample.name)
+    run = labkit.open_run(copy)
+    run.record.parameters |= {"timeout_s": 7.0, "warmup_s": 0.7}
+    run.update()
+    return copy
+
+
 def look(line: str) -> str:
     """Run a command line and return its exit code and output keys: `exit 0, [].id, …`."""
     oldest = {folder.name: min(folder.iterdir()) for folder in SAMPLES.iterdir()}
-    newest = {"read-scaling-newest": _find_newest_comparable(SAMPLES / "read-scaling")}
     with tempfile.TemporaryDirectory() as folder:
+        newest = {}
+        if "{read-scaling-newest}" in line:
+            sample = _find_newest_comparable(SAMPLES / "read-scaling")
+            newest["read-scaling-newest"] = _copy_with_other_parameters(sample, Path(folder))
         file = Path(folder) / "written"
         k6, log = map(Path(__file__).with_name, ("k6_summary.json", "server_log.txt"))
         code, printed = invoke(line.format(file=file, k6=k6, log=log, **oldest, **newest))

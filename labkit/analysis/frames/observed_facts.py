@@ -266,9 +266,9 @@ def _describe_server_error(run: Run, failed: Sequence[LoadBlock]) -> Iterator[Ob
 
 
 class RefusedConnections(NamedTuple):
-    """The connections that found no free slot. `count` is infinite if the stored log has only some of them."""
+    """The connections that found no free slot. `total` is infinite if the stored log has only some of them."""
 
-    count: float
+    total: float
     nodes: list[str]
 
 

@@ -66,7 +66,8 @@ def by_users(
     figure, legend = create_pyplot_figure(choose_figure_size(figsize, 8.0, 5.6)), dict[str, Any]()
     with style_context():
         top = ["requests_per_s", "error_percent" if points["errors"].any() else "requests_per_s"]
-        axes = figure.subplot_mosaic([top, ["p50_ms", "p99_ms"]])
+        mosaic: Any = [top, ["p50_ms", "p99_ms"]]
+        axes: dict[str, Any] = figure.subplot_mosaic(mosaic)
         for column, ax in axes.items():
             for index, (name, rows) in enumerate(points.groupby("line", sort=False)):
                 style = node_style("", index) | {"marker": "osD^v"[index % 5], "markersize": 4}

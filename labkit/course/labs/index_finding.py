@@ -76,7 +76,7 @@ def build_finding(runs: Mapping[str, Sequence[Run]], plans: Mapping[str, str], u
     overloaded = {name: run for name, run in named.items() if is_only_overloaded(run)}
     others = {name: run for name, run in named.items() if name not in overloaded}
     pairs = [] if use.is_ignored else _pair_valid_loads(runs[BEFORE], runs[AFTER])
-    lines = {
+    lines: dict[str, str | list[str]] = {
         "Throughput": _describe_throughput(pairs),
         "Latency": _describe_latency(pairs[-1]) if pairs else "",
         "Overload": " ".join(filter(None, (_describe_overload(step, runs[step]) for step in _STEPS))),
@@ -164,7 +164,7 @@ def _list_failure_causes(run: Run) -> Iterator[str]:
     codes, refused = set(frames.errors(run)["sqlstate"]), find_refused_connections(run)
     if DEADLINE_EXCEEDED in codes:
         yield f"requests timed out after {run.parameters['timeout_s']:g} s"
-    if refused.count:
+    if refused.total:
         yield f"PostgreSQL refused connections{describe_max_connections(run, refused.nodes)}"
     elif codes - {DEADLINE_EXCEEDED}:
         yield "requests got an error"

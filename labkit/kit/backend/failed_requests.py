@@ -40,7 +40,7 @@ def has_wrong_requests(run: Run) -> bool:
     """
     errors = frames.errors(run)
     wrong = errors.loc[[is_wrong_request(code) for code in errors["sqlstate"]], "requests"].sum()
-    return bool(wrong - find_refused_connections(run).count > _MAX_WRONG_SHARE * run.table()["requests"].sum())
+    return bool(wrong - find_refused_connections(run).total > _MAX_WRONG_SHARE * run.table()["requests"].sum())
 
 
 def check_requests(run: Run) -> None:
