@@ -74,8 +74,8 @@ def _copy_with_other_parameters(sample: Path, folder: Path) -> Path:
     """Copy a sample and change two of its parameters, so that a comparison lists them and warns."""
     copy = shutil.copytree(sample, folder / sample.parent.name / sample.name)
     run = labkit.open_run(copy)
-    run.record.parameters |= {"timeout_s": 7.0, "warmup_s": 0.7}
-    run.update()
+    parameters = run.parameters | {"timeout_s": 7.0, "warmup_s": 0.7}
+    labkit.Run(copy, run.record.model_copy(update={"parameters": parameters})).update()
     return copy
 
 
