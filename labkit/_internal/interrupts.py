@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
 
-from labkit._internal import exit_hooks, progress
+from labkit._internal import exit_hooks, orphaned_kernel, progress
 
 
 class Terminated(KeyboardInterrupt):
@@ -219,8 +219,10 @@ def _update_handler() -> None:
     handler = signal.getsignal(signal.SIGTERM)
     if is_needed and handler is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _on_sigterm)
+        orphaned_kernel.signal_if_orphaned(is_enabled=True)
     elif not is_needed and handler is _on_sigterm:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        orphaned_kernel.signal_if_orphaned(is_enabled=False)
 
 
 def _on_sigterm(number: int, frame: FrameType | None) -> None:

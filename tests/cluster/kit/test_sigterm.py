@@ -1,9 +1,15 @@
 """With-blocks undo their changes to embedded servers before SIGTERM ends a script or a kernel."""
 
 import signal
+import subprocess
+import sys
 
+import nbformat
+import psutil
 import pytest
 from fixtures.command_line import HANG_DEADLINE_S
+from fixtures.kernel_sockets import list_papermill_arguments
+from fixtures.process_state import is_gone
 from fixtures.sigterm_jobs import terminate_job
 from jupyter_client.manager import start_new_kernel
 
@@ -65,4 +71,24 @@ def test_block_of_an_earlier_cell_ends_with_the_kernel(pair, is_busy):
     finally:
         client.stop_channels()
         manager.shutdown_kernel(now=True)
+    assert_replica_streams(pair)
+
+
+def test_block_in_a_kernel_ends_if_only_papermill_gets_the_signal(pair, tmp_path):
+    marker, notebook = tmp_path / "kernel", tmp_path / "job.ipynb"
+    code = f"""import os, pathlib, time, labkit
+{OPEN_CLUSTER}
+with cluster.disconnect('pg2'):
+    pathlib.Path({str(marker)!r}).write_text(str(os.getpid()))
+    for _ in range({10 * HANG_DEADLINE_S:.0f}):
+        time.sleep(0.1)"""
+    nbformat.write(nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(code)]), notebook)
+    arguments = [notebook, tmp_path / "out.ipynb", "--kernel", "python3", "--language", "python"]
+    with subprocess.Popen([sys.executable, *list_papermill_arguments(), *arguments]) as job:
+        try:
+            pid = wait_until(lambda: marker.exists() and marker.read_text(), HANG_DEADLINE_S, "the with-block")
+            kernel = psutil.Process(int(pid))
+        finally:
+            job.terminate()
+    wait_until(lambda: is_gone(kernel), HANG_DEADLINE_S, "the kernel's exit")
     assert_replica_streams(pair)
