@@ -22,8 +22,10 @@ _CHANGES_SESSION = re.compile(
             r"(?:set|reset|discard|prepare|deallocate|declare|listen|unlisten|load)\b",
             # CREATE TEMP TABLE notes (…), which would hide the table public.notes from later statements
             r"create (?:or replace )?(?:global |local )?temp(?:orary)?\b",
-            # SELECT set_config('search_path', 'scratch', false)
-            r"select (?:pg_catalog \. )?(?:set_config|pg_advisory_lock|pg_advisory_lock_shared) \( [^()]* \)$",
+            r"select [^']*\binto (?:global |local )?temp(?:orary)?\b",
+            # SELECT set_config('search_path', lower('Scratch'), false) AS path
+            r"select (?:pg_catalog \. )?(?:set_config|pg_advisory_lock(?:_shared)?) \((?:[^()]|\([^()]*\))*\)"
+            r"(?: as)?(?: \S+)?$",
         ]
     )
 )

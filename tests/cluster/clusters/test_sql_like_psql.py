@@ -236,6 +236,8 @@ def test_sql_agrees_with_psql(own, observer, capsys, text):
         "BEGIN; SET LOCAL work_mem = '8MB'; COMMIT",
         "RESET ALL",
         "SELECT pg_catalog.set_config('search_path', 'scratch', false)",
+        "SELECT set_config('search_path', lower('Scratch'), false) AS path",
+        "SELECT * INTO TEMP pets FROM pets",
         "SELECT pg_advisory_lock(1)",
         "CREATE TEMPORARY TABLE pets (LIKE pets)",
         "PREPARE gone AS DELETE FROM pets",
