@@ -20,4 +20,4 @@ def describe_failure(error: BaseException) -> str:
         return f"{name}: {omit_values_from_reason(text, error)}"
     if isinstance(error, OSError) and error.errno:  # The errors of HTTP clients have none.
         return f"{name}: {error}"
-    return name
+    return f"{name} (its message may hold users' data, so only the traceback has it)"
