@@ -79,7 +79,9 @@ assert 4 * results["p50, ms"]["index", 1] < results["p50, ms"]["no index", 1] < 
     figures = re.fullmatch(r".* (\S+) times as many requests: (\S+) per second instead of (\S+), with 1 user\.", answer)
     ratio, with_index, without = (float(figure.replace(",", "")) for figure in figures.groups())
     assert ratio == pytest.approx(with_index / without, rel=0.06)
-    assert re.search(r"Without the index, .* failed with 300 users: requests timed out after 1 s", finding)
+    assert re.search(
+        r"[Ww]ithout (and with )?the index, .* failed with 300 users: requests timed out after 1 s", finding
+    )
     assert not re.search(r"\. (no )?index, \d", finding)  # Each warning begins a sentence.
     assert not re.search("(?i)not valid|invalid", report)
     page = render_on_github(evidence)

@@ -25,7 +25,7 @@ from labkit.course.labs import lab_report
 from labkit.course.provenance import kernel_page
 from labkit.errors import BadInput
 from labkit.kit.backend.failed_requests import compute_failed_share, has_wrong_requests
-from labkit.kit.backend.index_use import IndexUse, count_planned_scans
+from labkit.kit.backend.index_use import IndexUse
 from labkit.kit.backend.plans import Plan
 from labkit.results.checkers.offered_load import has_too_many_errors
 from labkit.results.schema import LoadBlock
@@ -79,7 +79,7 @@ def build_finding(runs: Mapping[str, Sequence[Run]], plans: Mapping[str, str], u
     lines: dict[str, str | list[str]] = {
         "Throughput": _describe_throughput(pairs),
         "Latency": _describe_latency(pairs[-1]) if pairs else "",
-        "Overload": " ".join(filter(None, (_describe_overload(step, runs[step]) for step in _STEPS))),
+        "Overload": _describe_overload(runs),
         "Plan": _describe_plans(plans[BEFORE], plans[AFTER], use),
         "Index": _describe_index(use),
         "Warnings": [text[0].upper() + text[1:] for text in _list_warnings(others, overloaded)],
@@ -147,26 +147,35 @@ def _describe_latency(pair: _Pair) -> str:
     return f"With {_name_users(pair.users)}, the median went from {p50}, and p99 from {p99}."
 
 
-def _describe_overload(step: str, loads: Sequence[Run]) -> str:
-    """Describe a series' overloaded loads in one sentence, with the observed causes; empty if there is none."""
+def _describe_overload(runs: Mapping[str, Sequence[Run]]) -> str:
+    """Give each overloaded series a sentence, or both one if they are alike; empty if there is none."""
+    failures = {step: _describe_failures(runs[step]) for step in _STEPS}
+    if failures[BEFORE] and failures[BEFORE] == failures[AFTER]:
+        return f"Both without and with the index, {failures[BEFORE]}"
+    return " ".join(f"{_STEPS[step]}, {text}" for step, text in failures.items() if text)
+
+
+def _describe_failures(loads: Sequence[Run]) -> str:
+    """Describe a series' overloaded loads, with the observed causes; empty if there is none."""
     overloaded = sorted(filter(is_only_overloaded, loads), key=_count_users)
     if not overloaded:
         return ""
     *fewer, most = map(_count_users, overloaded)
     users = join_with_and([*map(format_count, fewer), _name_users(most)])
     shares = format_min_to_max(map(compute_failed_share, overloaded), format_percent)
-    sentence = f"{_STEPS[step]}, {shares} of the requests failed with {users}"
+    sentence = f"{shares} of the requests failed with {users}"
     causes = dict.fromkeys(cause for run in overloaded for cause in _list_failure_causes(run))
     return f"{sentence}: {', and '.join(causes)}." if causes else f"{sentence}."
 
 
 def _list_failure_causes(run: Run) -> Iterator[str]:
-    codes, refused = set(frames.errors(run)["sqlstate"]), find_refused_connections(run)
-    if DEADLINE_EXCEEDED in codes:
+    errors, refused = frames.errors(run), find_refused_connections(run)
+    is_timeout = errors["sqlstate"] == DEADLINE_EXCEEDED
+    if is_timeout.any():
         yield f"requests timed out after {run.parameters['timeout_s']:g} s"
     if refused.total:
         yield f"PostgreSQL refused connections{describe_max_connections(run, refused.nodes)}"
-    elif codes - {DEADLINE_EXCEEDED}:
+    if errors.loc[~is_timeout, "requests"].sum() > refused.total:
         yield "requests got an error"
 
 
@@ -177,7 +186,7 @@ def _describe_plans(before: str, after: str, use: IndexUse) -> str:
     values = f"With `{after.bindings}`, the" if isinstance(after, Plan) and after.bindings else "The"
     if first == second:
         return f"{values} plan has {first}, both without and with the index."
-    if use.is_ignored and count_planned_scans(after, use.indexes):
+    if use.is_ignored and use.planned_scans:
         return f"{values} plan of `EXPLAIN` has {second}, unlike most of the backend's searches."
     return f"{values} plan changed from {first} to {second}."
 
@@ -185,6 +194,8 @@ def _describe_plans(before: str, after: str, use: IndexUse) -> str:
 def _describe_index(use: IndexUse) -> str:
     searches = format_quantity(use.searches, "successful search", "successful searches")
     scans = f"`idx_scan` rose by {format_count(use.scans)} during {searches} and the warm-ups"
+    if use.open_transactions:
+        scans += f"; it lacks the scans of {format_quantity(use.open_transactions, 'open transaction')}"
     return f"The size is {format_size(use)}, and {scans}. The database's collation is `{use.collation}`."
 
 

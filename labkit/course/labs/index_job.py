@@ -28,7 +28,7 @@ class IndexJob(StackJob):
 
     _stack: ComposeCluster
     _earlier_indexes: list[indexes.Index]  # Any other index is the student's new one.
-    _scans_before_loads = 0
+    _counters_before_loads = indexes.IndexCounters()
     _counted: tuple[list[str], index_use.IndexUse] | None = None  # with the ids of the loads
 
     def prepare_stack(self, stack: ComposeCluster) -> dict[str, Any]:
@@ -66,18 +66,29 @@ class IndexJob(StackJob):
     def check_index_use(self, backend: Backend, plan: str) -> None:
         """Search for a few seconds, and print a notice if `idx_scan` shows that the backend ignores the new index.
 
-        This calls `backend.reset_connections` only if the custom `plan` uses the index, and the backend ignores it and
-        prepares its statements. Raises BadInput if there is no new index, or if the backend fails.
+        This calls `backend.reset_connections` only if the backend does not use the index as the custom `plan` does, and
+        prepares its statements or leaves transactions open. Raises BadInput if there is no new index, or if the backend
+        fails.
         """
         new, users = self._list_new_indexes(), max(self.parameters["user_counts"])
         use = index_use.probe_index_use(self._stack, backend, new, plan, users)
         if use.is_ignored:
             print_notice(f"{index_finding.describe_ignored_index(use)} The lab goes on, and its finding will say so.")
-        self._scans_before_loads = indexes.count_scans(self._stack, new)
+        self._counters_before_loads = indexes.read_counters(self._stack, new)
 
-    def count_index_scans(self, loads: Sequence[Run]) -> pd.DataFrame:
-        """Return a table of the new index: its size, and the rise of its `idx_scan` on all nodes during `loads`."""
-        use = self._measure_index_use(loads)
+    def count_index_scans(self, backend: Backend, plan: str, loads: Sequence[Run]) -> pd.DataFrame:
+        """Return a table of the new index: its size, and the rise of its `idx_scan` on all nodes during `loads`.
+
+        PostgreSQL counts a transaction's scans when it ends. If the scans that `plan` predicts are missing, this ends
+        the backend's idle transactions that have not written. Raises BadInput if the backend then fails.
+        """
+        use = self._measure_index_use(plan, loads)
+        if use.is_undecided:
+            ended = index_use.end_transactions_that_hide_scans(self._stack, backend)
+            self._counted = None
+            use = self._measure_index_use(plan, loads)
+            sessions.recover_pool(backend.search)
+            waiting.wait_for_backend([backend.search], ended_sessions=ended)
         facts = {
             "index": ", ".join(index.name for index in use.indexes),
             "size": index_finding.format_size(use),
@@ -94,17 +105,17 @@ class IndexJob(StackJob):
         """
         warn_if_outdated()
         index_finding.check_steps(runs, plans)
-        use = self._measure_index_use(runs[index_finding.AFTER])
+        use = self._measure_index_use(plans[index_finding.AFTER], runs[index_finding.AFTER])
         display_outputs([index_finding.build_finding(runs, plans, use)])
 
-    def _measure_index_use(self, loads: Sequence[Run]) -> index_use.IndexUse:
+    def _measure_index_use(self, plan: str, loads: Sequence[Run]) -> index_use.IndexUse:
         """Count the scans once for each series of loads, so that the student's later queries do not add to them."""
         ids = [run.id for run in loads]
         if self._counted is None or self._counted[0] != ids:
             tables = [run.table() for run in loads]
             searches = sum(int(table["requests"].sum() - table["errors"].sum()) for table in tables)
-            use = index_use.measure_index_use(self._stack, self._list_new_indexes(), self._scans_before_loads, searches)
-            self._counted = ids, use
+            new, before = self._list_new_indexes(), self._counters_before_loads
+            self._counted = ids, index_use.measure_index_use(self._stack, new, plan, before, searches)
         return self._counted[1]
 
     def _watch_locks(self, backend: Backend) -> LockWatch:

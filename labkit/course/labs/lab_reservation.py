@@ -97,7 +97,9 @@ class LabReservation:
             _start_new_kernel_guard(self._provider, self._name, reservation.PURGE_KEPT, self._guard_module)
         except OSError:
             return False
-        progress.print_notice(f"The example {self._name} stays for your own queries, until this kernel ends.")
+        progress.print_notice(
+            f"The example {self._name} stays for your own queries. To delete it and free its port, restart the kernel."
+        )
         return True
 
     def _exists(self) -> bool:

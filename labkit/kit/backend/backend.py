@@ -141,7 +141,8 @@ class Backend:
         Call this if the backend ignores a new index. A session whose prepared statement has switched to a generic plan
         keeps to generic plans, which cannot use a B-tree index for `LIKE $1`. The backend's sessions are those with the
         role, address and application_name of one that is busy during the search, except for psql, pgAdmin and similar
-        tools. Behind a pooler, they are the pooler's. Raises BadInput if the backend does not reconnect within 60 s.
+        tools. Behind a pooler, they are the pooler's. A session in a transaction is ended only if that has not written.
+        Raises BadInput if the backend does not reconnect within 60 s.
         """
         waiting.wait_for_backend([self.search])
         ended = sessions.end_pooled_sessions(stack, self.search)

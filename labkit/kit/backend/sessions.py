@@ -21,13 +21,14 @@ ClientsByNode = dict[str, list[str]]
 _OTHER_SESSIONS = "backend_type = 'client backend' AND datname = current_database() AND pid <> pg_backend_pid()"
 _ACTIVE = f"SELECT query FROM pg_stat_activity WHERE state = 'active' AND {_OTHER_SESSIONS}"
 # These tools may poll while the backend is busy, as psql does with \watch. Their sessions may hold temporary tables.
+IS_NO_TOOL = "application_name !~* '^(psql|pgcli|pgAdmin|DBeaver|DataGrip|Patroni)'"
+IDLE_IN_TRANSACTION = "idle in transaction"
 _BUSY_CLIENTS = f"""
-SELECT DISTINCT {CLIENT} FROM pg_stat_activity
-WHERE {_OTHER_SESSIONS} AND state_change > %s
-    AND application_name !~* '^(psql|pgcli|pgAdmin|DBeaver|DataGrip|Patroni)'"""
+SELECT DISTINCT {CLIENT} FROM pg_stat_activity WHERE {_OTHER_SESSIONS} AND state_change > %s AND {IS_NO_TOOL}"""
+# A transaction gets a transaction ID at its first write.
 _END_IDLE_SESSIONS = f"""
 SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_activity
-WHERE {_OTHER_SESSIONS} AND state = 'idle' AND {CLIENT} = ANY(%s)"""
+WHERE {_OTHER_SESSIONS} AND state = ANY(%s) AND backend_xid IS NULL AND {CLIENT} = ANY(%s)"""
 POOL_USERS, _POOL_S = 16, 1.0
 _IDLE_SAMPLES, _IDLE_INTERVAL_S = 50, 0.02
 _IDLE_DEADLINE_S = 60.0
@@ -82,9 +83,20 @@ def end_pooled_sessions(stack: Cluster, request: ApiRequest) -> int:
     """End the idle sessions of each client that is busy during a request, and return their number."""
     clients = find_backend_clients(stack, lambda: run_probe(request, POOL_USERS, _POOL_S))
     wait_for_idle_nodes(stack, _IDLE_DEADLINE_S)
+    ended = end_idle_sessions(stack, clients, states=["idle", IDLE_IN_TRANSACTION])
+    recover_pool(request)
+    return ended
+
+
+def end_idle_sessions(stack: Cluster, clients: ClientsByNode, states: list[str]) -> int:
+    """End the sessions of `clients` that are in one of `states` and have no uncommitted write. Return their number."""
     ended = 0
     with open_sessions(stack) as connections:
         for name, connection in connections.items():
-            ended += connection.execute(_END_IDLE_SESSIONS, [clients.get(name, [])]).rowcount
-    run_probe(request, POOL_USERS, _POOL_S)  # A pool may notice each ended session only when a request fails.
+            ended += connection.execute(_END_IDLE_SESSIONS, [states, clients.get(name, [])]).rowcount
     return ended
+
+
+def recover_pool(request: ApiRequest) -> None:
+    """Send a request for a second. A pool may notice each ended session only when a request fails."""
+    run_probe(request, POOL_USERS, _POOL_S)

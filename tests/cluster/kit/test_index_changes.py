@@ -4,6 +4,7 @@ import pytest
 from fixtures.search_backend import SEARCH, TABLE, run_backend, search_prefix
 
 import labkit
+from labkit.clusters.waiting import wait_until
 from labkit.kit.backend import index_changes, index_use, indexes, sessions
 from labkit.kit.backend.lock_watch import LockWatch
 
@@ -101,11 +102,11 @@ def test_scans_on_a_replica_equal_the_searches(servers):
         assert not imitation.connection.closed
         imitation.connection.execute("SELECT pg_stat_force_next_flush()")
         imitation.connection.execute("SELECT 1")
-        before = indexes.count_scans(servers, list_indexes(servers))
+        before = indexes.read_counters(servers, list_indexes(servers))
         imitation.search = lambda connection, *_: connection.execute(SEARCH + "last_name = 'ab'")
         for _ in range(7):
             backend.search.send()
-    use = index_use.measure_index_use(servers, list_indexes(servers), before, searches=7)
+    use = index_use.measure_index_use(servers, list_indexes(servers), "", before, searches=7)
     assert use.scans == 7
     assert use.indexes[0].size_bytes == replica.sql("SELECT pg_relation_size('app.names')").iloc[0, 0]
 
@@ -127,3 +128,26 @@ def test_sessions_are_ended_only_if_a_prepared_statement_ignores_a_usable_index(
         (session := imitation.connection).execute("SET plan_cache_mode = force_generic_plan")
         use = probe(servers, backend)
         assert (session.closed, use.is_ignored) == (is_ended, not is_ended)
+
+
+def test_generic_plan_that_scans_the_index_without_a_condition_is_reset(servers):
+    def search(connection, _first, last):
+        connection.execute(SEARCH + "last_name LIKE %s ORDER BY last_name USING ~<~ LIMIT 1", [f"{last}%"])
+
+    with run_backend(servers, search, prepare_threshold=0) as (imitation, backend):
+        (session := imitation.connection).execute("SET plan_cache_mode = force_generic_plan")
+        assert not probe(servers, backend).is_ignored
+        assert session.closed
+
+
+def test_scans_of_a_transaction_that_stays_open_are_counted_once_it_is_ended(servers, monkeypatch):
+    monkeypatch.setattr(indexes, "IDLE_REPORT_S", 0)
+    with run_backend(servers, search_prefix, autocommit=False) as (_, backend):
+        use = probe(servers, backend)
+        assert use.is_undecided
+        assert not use.is_ignored
+        before = indexes.read_counters(servers, use.indexes)
+        assert index_use.end_transactions_that_hide_scans(servers, backend) == 1
+        wait_until(
+            lambda: indexes.read_counters(servers, use.indexes).scans >= before.scans + use.searches, 30, "scans"
+        )

@@ -15,6 +15,7 @@ from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_c
 from labkit.analysis.summaries.run_comparison import apply_threshold_verdict, summarize_comparison
 from labkit.course.labs import index_finding, read_finding
 from labkit.course.labs.own_stack.read_comparison import ReadComparison, describe_quota_comparison
+from labkit.kit.backend.index_use import IndexUse
 from labkit.results.schema import InterleavedResult
 
 pytestmark = pytest.mark.slow
@@ -139,10 +140,12 @@ def test_threshold_that_held_replaces_an_inconclusive_headline(measure_pairs):
 def test_single_loads_get_their_figures_and_no_verdict(measure_pairs):
     before, after = (runs[0] for runs in measure_pairs("gain").values())
     plans = {"no index": "", "index": ""}
-    lab_6 = index_finding.build_finding({"no index": [before], "index": [after]}, plans).data["text/plain"]
-    for text in (lab_6, describe_quota_comparison({"before": before, "after": after})):
-        assert re.search(r"\b(39|40)\d\b.*\b(58|59|60)\d\b", text), text
-        assert not find_verbs(text)
+    use = IndexUse([], scans=1, searches=1, collation="C")
+    lab_6 = index_finding.build_finding({"no index": [before], "index": [after]}, plans, use).data["text/plain"]
+    quota, low, high = describe_quota_comparison({"before": before, "after": after}), r"(39|40)\d", r"(58|59|60)\d"
+    assert re.search(rf"\b{high}\b.*\b{low}\b", lab_6), lab_6
+    assert re.search(rf"\b{low}\b.*\b{high}\b", quota), quota
+    assert not find_verbs(lab_6 + quota)
 
 
 def test_invalid_run_shows_no_change_anywhere(measure_arms):

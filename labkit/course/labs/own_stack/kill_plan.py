@@ -88,7 +88,7 @@ def plan_kill(stack: ComposeCluster, mode: str, p: Mapping[str, Any], *, is_exam
         "primary": stack.primary(),
         "replicas": [] if mode == "keep" else order_replicas(stack),
         "promote": may_undo or is_last,
-        "undo": may_undo and not (is_last and is_example),  # the lab's last cell deletes the example
+        "undo": may_undo and not (is_last and is_example),  # the next execution starts the example afresh
     }
 
 
