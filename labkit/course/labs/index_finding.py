@@ -120,9 +120,7 @@ def _pair_valid_loads(before: Sequence[Run], after: Sequence[Run]) -> list[_Pair
 def _answer(pairs: Sequence[_Pair]) -> str:
     """Give the figures at the most users. Single loads have no confidence interval, so a small ratio is no gain."""
     if not pairs:
-        return (
-            "The loads cannot be compared: at each number of users, at least one of the two is overloaded or not valid."
-        )
+        return "The loads give no ratio, because at each number of users, too many requests failed in at least one."
     pair = pairs[-1]
     before, after = map(format_number, pair.read_figures("requests_per_s"))
     users = _name_users(pair.users)
@@ -193,7 +191,7 @@ def _describe_plans(before: str, after: str, use: IndexUse) -> str:
 
 def _describe_index(use: IndexUse) -> str:
     searches = format_quantity(use.searches, "successful search", "successful searches")
-    scans = f"`idx_scan` rose by {format_count(use.scans)} during {searches} and the warm-ups"
+    scans = f"`idx_scan` counted {format_quantity(use.scans, 'scan')} during {searches} and the warm-ups"
     if use.open_transactions:
         scans += f"; it lacks the scans of {format_quantity(use.open_transactions, 'open transaction')}"
     return f"The size is {format_size(use)}, and {scans}. The database's collation is `{use.collation}`."

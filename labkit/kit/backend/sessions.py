@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
+from labkit.errors import ClusterError
 from labkit.kit.backend.discovery.rejected_requests import announce_long_wait
 from labkit.kit.backend.probe import run_probe
 from labkit.kit.http_api import ApiRequest
@@ -46,26 +47,31 @@ def open_sessions(stack: Cluster) -> Iterator[dict[str, sql.Connection]]:
 
 
 @contextlib.contextmanager
-def watch_activity(stack: Cluster) -> Iterator[Callable[[], list[str]]]:
-    """Yield a function that lists the active statements of other clients, on all running nodes."""
-    with open_sessions(stack) as connections:
-        yield lambda: [query for connection in connections.values() for (query,) in connection.execute(_ACTIVE)]
+def watch_activity(nodes: Sequence[Node]) -> Iterator[Callable[[], list[str]]]:
+    """Yield a function that lists the active statements of other clients on `nodes`."""
+    with contextlib.ExitStack() as sessions:
+        connections = [sessions.enter_context(node._own_session()) for node in nodes]
+        yield lambda: [query for connection in connections for (query,) in connection.execute(_ACTIVE)]
 
 
 def wait_for_idle_nodes(stack: Cluster, deadline_s: float) -> None:
     """Wait until no node has had an active statement for a second. Raises WaitTimeout."""
     awaited = "the database to become idle"
     advice = "The backend may still be serving abandoned requests, which a restart of the backend discards."
-    with watch_activity(stack) as list_active, announce_long_wait(awaited, deadline_s, advice):
+    nodes = [node for node in stack.nodes if node.control.running() and not node.is_frozen()]
+    with announce_long_wait(awaited, deadline_s, advice):
+        wait_until(lambda: _stay_idle(nodes), deadline_s, f"{awaited}, as pg_stat_activity shows it", interval_s=0.2)
 
-        def stays_idle() -> bool:
-            for _ in range(_IDLE_SAMPLES):
-                if list_active():
-                    return False
-                time.sleep(_IDLE_INTERVAL_S)
-            return True
 
-        wait_until(stays_idle, deadline_s, f"{awaited}, as pg_stat_activity shows it")
+def _stay_idle(nodes: Sequence[Node]) -> bool:
+    """Watch the nodes for a second. One that refuses labkit is busy: a backend without a pool can take every slot."""
+    with contextlib.suppress(ClusterError), watch_activity(nodes) as list_active:
+        for _ in range(_IDLE_SAMPLES):
+            if list_active():
+                return False
+            time.sleep(_IDLE_INTERVAL_S)
+        return True
+    return False
 
 
 def find_backend_clients(stack: Cluster, send_requests: Callable[[], object]) -> ClientsByNode:

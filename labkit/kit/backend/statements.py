@@ -94,7 +94,8 @@ def _list_identifiers(text: str) -> set[str]:
 def _read_from_activity(stack: Cluster, request: ApiRequest, table: str) -> ObservedStatement:
     """Repeat a request, and return the statement on `table` that was active most often. Raises BadInput."""
     active: list[str] = []
-    with sessions.watch_activity(stack) as list_active, ThreadPoolExecutor(1) as executor:
+    nodes = sessions.list_running_nodes(stack)
+    with sessions.watch_activity(nodes) as list_active, ThreadPoolExecutor(1) as executor:
         probe = executor.submit(run_probe, request, _OBSERVED_USERS, _OBSERVED_S)
         while not probe.done():  # A probe ends at its response timeout, at the latest.
             active += list_active()

@@ -211,6 +211,17 @@ def test_wait_lasts_until_a_replica_is_idle(servers):
         assert busy.done()
 
 
+def test_wait_lasts_while_the_backend_has_every_connection():
+    with labkit.cluster(replicas=0, settings={"max_connections": 8}) as full, contextlib.ExitStack() as connections:
+        with pytest.raises(labkit.ClusterError, match="too many clients"):  # noqa: PT012
+            for _ in range(9):
+                connections.enter_context(full.nodes[0].connect())
+        with pytest.raises(labkit.WaitTimeout, match="idle"):
+            sessions.wait_for_idle_nodes(full, 0)
+        connections.close()
+        sessions.wait_for_idle_nodes(full, 60)
+
+
 def test_only_the_backends_sessions_are_ended(servers):
     primary, clients = servers.primary(), "SELECT application_name FROM pg_stat_activity"
     tools = ("psql", "pgAdmin 4 - DB:app", "Patroni heartbeat")
