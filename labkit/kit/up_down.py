@@ -84,16 +84,8 @@ def up(
     """
     cluster_provider, manager_record = providers.get_provider(provider), None
     node_memory = _check_node_memory(node_memory, provider)
-    requested = ClusterSpec(
-        name,
-        ClusterSpec.replicas if replicas is None else replicas,
-        base_port,
-        settings,
-        makes_tables,
-        seeds,
-        node_memory,
-        keeps_nodes=replicas is None,
-    )
+    requested = ClusterSpec(name, _count_replicas(replicas), base_port, settings, makes_tables, seeds, node_memory)
+    requested = replace(requested, keeps_nodes=replicas is None)
     if cluster_provider.declaration.owns_servers:
         startup_checks.check_spec(requested)
         private_folders.create_private_folder(cluster_provider.declaration.root())
@@ -156,6 +148,11 @@ def up(
     with reservation, local_ports.hold_chosen_ports():
         mark_as_user_owned(EMBEDDED.name, name)
         return chosen_manager.up(spec)
+
+
+def _count_replicas(given: int | None) -> int:
+    """Return the number of replicas that a new cluster gets."""
+    return ClusterSpec.replicas if given is None else given
 
 
 def _check_node_memory(node_memory: object, provider: str) -> str | None:

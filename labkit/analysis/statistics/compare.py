@@ -349,6 +349,12 @@ def _parameter_value(run: Run, name: str) -> object:
     return recorded_options.read_options(run).get(name)
 
 
+def _describe_values(group: RunGroup, name: str) -> object:
+    """Return the value that the runs have for a parameter, or a text that lists their different values."""
+    values = list(dict.fromkeys(_parameter_value(run, name) for run in group))
+    return values[0] if len(values) == 1 else " or ".join(map(str, values))
+
+
 @accept_single_runs
 def parameters(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """List the parameters and server settings that differ between the runs. Columns: parameter, A and B.
@@ -362,9 +368,7 @@ def parameters(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     used = [recorded_options.read_used_options(run) for run in (*a, *b)]
     for name in dict.fromkeys(name for run in (*a, *b) for name in run.parameters):
         if name not in ignored and len({options[name] for options in used if name in options}) > 1:
-            values = [list(dict.fromkeys(_parameter_value(run, name) for run in group)) for group in (a, b)]
-            shown = [entry[0] if len(entry) == 1 else " or ".join(map(str, entry)) for entry in values]
-            rows.append({"parameter": name, "A": shown[0], "B": shown[1]})
+            rows.append({"parameter": name, "A": _describe_values(a, name), "B": _describe_values(b, name)})
     rows += [
         {"parameter": entry.thing, "A": " or ".join(entry.a), "B": " or ".join(entry.b)}
         for entry in list_server_differences(a, b)
