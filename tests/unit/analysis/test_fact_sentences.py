@@ -80,8 +80,8 @@ def test_lack_of_connection_slots_is_stated_even_if_it_explains_few_failures(run
 
 @pytest.mark.parametrize(("refusals", "is_wrong"), [(0, True), (5, True), (50, False)])
 def test_status_400_is_overload_if_as_many_connections_were_refused(make_run, refusals, is_wrong):
-    failures = {("get-user", ARMS[0]): 50}
-    run = make_run(workloads=("get-user",), arms=ARMS[:1], rounds=1, block_s=1.0, rate=200.0, vus=8, failures=failures)
+    failed = {"failures": {("get-user", ARMS[0]): 50}, "sqlstate": "LK400"}
+    run = make_run(workloads=("get-user",), arms=ARMS[:1], rounds=1, block_s=1.0, rate=200.0, vus=8, **failed)
     run = add_errors(run, {"LK400": 50}, ["sorry, too many clients already"] * refusals, level="FATAL")
     assert has_wrong_requests(run) == is_wrong
 
