@@ -29,14 +29,12 @@ th { background: #f6f8fa }
 .interval { white-space: nowrap }
 td { font-variant-numeric: tabular-nums }
 pre { background: #f6f8fa; padding: 1em; white-space: pre-wrap; overflow-wrap: anywhere }
-@media screen { /* A plan's indentation shows its structure, so it scrolls instead of wrapping. */
-  pre:has(> code.language-text) { white-space: pre; overflow-x: auto }
-}
 @media screen and (max-width: 600px) {
   body { margin: 1em auto; padding: 0 .75em }
   h1 { font-size: 1.6em }
   h2 { font-size: 1.3em }
   table, pre { font-size: 12px }
+  pre:has(> code.language-text) { white-space: pre; overflow-x: auto } /* keeps a plan's indentation */
   th, td { padding: .3em .4em }
 }
 @media print, (min-width: 601px) { /* A phone scrolls a table instead. */
