@@ -66,7 +66,7 @@ CLASSES = (
     DocumentedClass(labkit.RowAudit, "audit"),
     DocumentedClass(labkit.Run, "run", _RUN_STORAGE_MEMBERS),
     DocumentedClass(LabJob, "job"),
-    DocumentedClass(ControlExperiment, "control_kill", ("mode_by_hand", "runs")),
+    DocumentedClass(ControlExperiment, "control_kill", ("mode_by_hand",)),
     DocumentedClass(HomeworkJob, "job", ("parameters", "show_conditions")),
     DocumentedClass(IndexJob, "job", set(dir(StackJob))),
     DocumentedClass(labkit.Answer, "answer", set(dir(labkit.Answer)) - {"heading"}),

@@ -43,18 +43,18 @@ def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(request, execution,
 
     steps, modes = render_on_github(evidence), ["asynchronous", "ANY 1"] if loses else ["ANY 1", "asynchronous"]
     assert "kill" in steps.img["alt"]
-    before, positions, after, (header, *counts) = map(read_rows, steps("table"))
+    before, positions, after, (header, *counts), cost = map(read_rows, steps("table"))
     assert [row[1] for row in before[1:] + after[1:]] == ["streaming"] * 3
     assert [row[:2] for row in positions[1:]] == [[name, node] for name in modes for node in ("pg2", "pg3")]
     assert header[1:] == [f"{name}, pg3 promoted" for name in modes]
     rows = {(name, node): parse_number(count) for name, node, *_, count in positions[1:]}
-    losses = []
+    losses = {}
     for column, name in enumerate(modes, 1):
         acknowledged, missing, _, present = (parse_number(row[column]) for row in counts)
         assert (missing > 0, rows[name, "pg3"]) == (name == "asynchronous", acknowledged - missing + present)
-        losses.append(f"lost {missing:,.0f} of {acknowledged:,.0f}")
-    assert losses[0].startswith(f"lost {lost.value:,.0f} of")
-    check_finding(finding, losses, lead=rows[modes[0], "pg3"] - rows[modes[0], "pg2"])
+        losses[name] = f"{missing:,.0f} of {acknowledged:,.0f}"
+    assert losses[modes[0]].startswith(f"{lost.value:,.0f} of")
+    check_finding(finding, losses, cost)
 
 
 def read_rows(table):
@@ -65,18 +65,19 @@ def parse_number(text):
     return float(text.replace(",", ""))
 
 
-def check_finding(finding, losses, lead):
+def check_finding(finding, losses, cost):
     page = render_on_github(finding)
-    assert re.findall(r"lost [\d,]+ of [\d,]*\d", page.strong.text) == losses
-    assert "disconnected" in page.strong.text
+    assert re.findall(r"[\d,]+ of [\d,]*\d", page.strong.text) == [losses["asynchronous"], losses["ANY 1"]]
+    assert re.search(r"disconnected, .* with asynchronous replication, and .* with ANY 1\.$", page.strong.text)
     lines = {item.b.text: item.text for item in page("li") if item.b}
-    assert f"pg3, was {lead:,.0f} rows ahead of pg2" in lines["Fault."]
-    assert lines["Fault."].endswith("promoted pg3.")
-    assert "ANY 1 commits stopped" in lines["Without a replica."]
-    assert "Asynchronous commits went on" in lines["Without a replica."]
-    speeds = re.findall(r"([\d,.]+) rows/s\D+([\d,.]+) ms", lines["Cost."])
-    assert len(speeds) == 2
-    for rate, latency_ms in speeds:  # Little's law: each of the 3 writers has one commit in flight
-        assert 0.5 < parse_number(rate) * parse_number(latency_ms) / 1000 <= 3.3
-    assert "two loads in a row" in lines["Cost."]
-    assert not re.search("significant|separate run|stale", finding)
+    assert re.search("Both times, .* freshest replica", lines["Fault."])
+    assert "Asynchronous commits went on, and synchronous ones waited" in lines["Without a replica."]
+    assert not re.search("separate run|stale", finding)
+
+    header, latency, throughput = cost
+    assert header[1:] == ["asynchronous", "ANY 1", "change"]
+    for column in (1, 2):  # Little's law: each of the 3 writers has one commit in flight
+        assert 0.5 < parse_number(throughput[column]) * parse_number(latency[column]) / 1000 <= 3.3
+    assert all("…" in row[3] for row in (latency, throughput))
+    assert f"took {latency[2]} ms instead of {latency[1]}" in lines["Cost."] or latency[3] in lines["Cost."]
+    assert throughput[3].partition(" (")[0].lstrip("+−") in lines["Cost."]

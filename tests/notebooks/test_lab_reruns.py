@@ -53,7 +53,7 @@ MODE, KILL = "display(set_mode", "writes = write_and_kill"
 POSITIONS = "positions = job.query_replicas(replicas"
 AUDIT, FINDING, HISTOGRAM = "labkit.audit(writes", "show_failover", "ax.hist("
 TABLE, CONTROL, CLUSTER = "both = ", "plan_control", "show_conditions"
-COUNTS = "audits = "
+COUNTS, COST = "audits = ", "show_cost"
 FRESHEST, STALE = "new, other = freshest, stale", "new, other = stale, freshest"
 AFTER_POSITIONS = [TABLE, "pg_promote", "first_write =", "primary_conninfo", "first_write.result"]
 OWN_WRITES = """mine = labkit.load_test(cluster, "insert", vus=1, duration_s=0.5, label="mine")
@@ -124,15 +124,15 @@ def test_reruns_of_lab_2_in_a_front_end_without_cell_ids(tmp_path):
         assert report.count("out of date") == 1
         assert "was 0 rows ahead" not in report
         assert "| asynchronous | pg2 |" in report
-        assert not re.search(r"\| ANY 1 \| pg|two loads in a row|\(`ANY 1`\) lost", report)
-        lost = re.search(r"kill, asynchronous replication lost ([\d,]+ of [\d,]+) ", report)[1]
+        assert not re.search(r"\| ANY 1 \| pg|Cost\.|The cost of|\(`ANY 1`\) lost", report)
+        lost = re.search(r"primary lost ([\d,]+ of [\d,]+) acknowledged rows with asynchronous", report)[1]
 
         check_reruns(lab, FINDING, LAB_2_IN_OTHER_MODE)
         assert "newer run" in run_hand_in(tmp_path / "lab.ipynb").stderr
         report, messages = export(lab, tmp_path)
         assert "newer run" not in messages
         assert "out of date" not in report + messages
-        assert "synchronous replication (`ANY 1`) lost 0 of" in report
+        assert re.search(r"lost 0 of \S+ acknowledged rows with `ANY 1`", report)
         assert f"asynchronous replication lost {lost} " in report
         for rerun in (lambda: lab.run(POSITIONS), lambda: lab.edit(FRESHEST, STALE)):
             with pytest.raises(CellExecutionError, match="already promoted"):
@@ -140,20 +140,21 @@ def test_reruns_of_lab_2_in_a_front_end_without_cell_ids(tmp_path):
 
 
 def test_lab_2_reports_a_stale_promotion_and_a_failed_control_and_notices_its_rerun(tmp_path):
-    with open_lab(2, tmp_path, sends_ids=True, vus=2, duration_s=0) as lab:
+    with open_lab(2, tmp_path, sends_ids=True, mode="FIRST 1", vus=2, duration_s=0) as lab:
         for old, new in {"last.promote()": "last.kill()", FRESHEST: STALE}.items():
             cell = lab.find(old)
             cell.source = cell.source.replace(old, new)
         lab.run_range()
         report, _ = export(lab, tmp_path)
-        assert re.search(r"lost [1-9]\S* of .* stale replica was promoted; .* asynchronous \w+ failed", report)
+        assert re.search(r"lost [1-9]\S* of .* stale replica promoted\. .* asynchronous \w+ failed", report)
         assert re.search(r"pg2, was \S+ rows? behind pg3", report)
         assert "has diverged" in report
         assert "separate run" not in report
         assert labkit.collect(tmp_path)["run"].nunique() == 1
-        assert "| rows | ANY 1, pg2 promoted |\n" in report
+        assert "| rows | FIRST 1, pg2 promoted |\n" in report
+        assert "| asynchronous | FIRST 1 | change |" in report
 
-        showing_control = [HISTOGRAM, TABLE, COUNTS, WARNINGS]
+        showing_control = [HISTOGRAM, TABLE, COUNTS, COST, WARNINGS]
         reruns = [
             ("the repaired control", lambda lab: lab.edit("last.kill()", "last.promote()"), showing_control),
             ("the named cells", lambda lab: lab.run(*showing_control), []),
@@ -161,9 +162,9 @@ def test_lab_2_reports_a_stale_promotion_and_a_failed_control_and_notices_its_re
         ]
         check_reruns(lab, FINDING, reruns)
         finding = lab.read_text(FINDING)
-        assert re.search(r"stale replica was promoted, and asynchronous replication lost .* freshest replica", finding)
-        assert re.search(r"promoted pg3\. .* do not compare the modes", finding)
-        assert re.search(r"ANY 1, pg2 promoted +asynchronous, pg3 promoted", lab.read_text(COUNTS))
+        assert re.search(r"with asynchronous replication, and .* with `?FIRST 1`? and the stale replica", finding)
+        assert re.search(r"behind pg3\. .* do not compare the modes", finding)
+        assert re.search(r"FIRST 1, pg2 promoted +asynchronous, pg3 promoted", lab.read_text(COUNTS))
 
 
 def test_lab_2_raises_a_mistake_in_the_control_and_keeps_its_cluster_after_run_all(tmp_path):

@@ -129,6 +129,7 @@ def test_saved_lab_2_runs_through_to_its_hand_in(tmp_path):
     checks = "assert audit.acknowledged > 0 and audit.lost == 0, audit"
     report = run_saved_lab(2, tmp_path, checks, vus=3, duration_s=1)
     assert "acknowledged" in report
+    assert "Cost." not in report  # it has only one load in each mode
 
 
 @pytest.mark.before_release

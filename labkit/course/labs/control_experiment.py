@@ -1,11 +1,12 @@
-"""Lab 2's control, which is the same fault in the other replication mode."""
+"""Lab 2's control, which is the same fault in the other replication mode, and the comparison of their speeds."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from labkit._internal.progress import print_notice
-from labkit.course.labs.kill_finding import title_mode
+from labkit.course.labs import quorum_cost
+from labkit.course.labs.kill_finding import read_mode, title_mode
 from labkit.errors import LabkitError
 from labkit.kit.measuring import notebook_runs
 from labkit.kit.row_audit import RowAudit
@@ -14,13 +15,14 @@ from labkit.results.store import Run
 
 @dataclass
 class ControlExperiment:
-    """The control's plan and results. The lab sets `run` and `audit` in a with-block, which records any `failure`."""
+    """The control's plan and results. The lab sets `cost`, `run` and `audit` in a with-block, which sets `failure`."""
 
     mode: str
     run: Run | None = None
     audit: RowAudit | None = None
     failure: str = ""
     mode_by_hand: str = ""
+    cost: quorum_cost.QuorumCost | None = None
 
     @property
     def label(self) -> str:
@@ -28,20 +30,26 @@ class ControlExperiment:
         return f"lab 2 control {self.mode}"
 
     @property
-    def runs(self) -> dict[str, Run]:
-        """The control's run, by its name in warnings; empty if the control was skipped or has failed."""
-        return {"control": self.run} if self.run is not None and not self.failure else {}
+    def cost_label(self) -> str:
+        """The label for the load that alternates both modes."""
+        return f"lab 2 {quorum_cost.RUN_NAME}"
 
     def by_mode[T](self, by_hand: T, in_control: T | None) -> dict[str, T]:
         """Return a result of each experiment by the name of its mode. Omit a control that was skipped or has failed."""
         results = {title_mode(self.mode_by_hand): by_hand}
-        if self.runs and in_control is not None:
+        if self.run is not None and not self.failure and in_control is not None:
             results[title_mode(self.mode)] = in_control
         return results
 
+    def name_runs(self, by_hand: Run) -> dict[str, Run]:
+        """Return the run `by_hand` and the control's runs, by their names in warnings."""
+        kills = self.by_mode(by_hand, self.run).values()
+        runs = {title_mode(read_mode(run)): run for run in kills}
+        return runs | {quorum_cost.RUN_NAME: self.cost.run} if self.cost else runs
+
     def __enter__(self) -> None:
-        notebook_runs.LABELS_WITHOUT_VERDICT.add(self.label)
-        notebook_runs.LABELS_WITHOUT_RECORD.add(self.label)
+        notebook_runs.LABELS_WITHOUT_VERDICT.update([self.label, self.cost_label])
+        notebook_runs.LABELS_WITHOUT_RECORD.update([self.label, self.cost_label])
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
         if error is None:

@@ -20,6 +20,7 @@ from labkit.course.labs import (
     measured_metrics,
     memory_limit,
     query_listing,
+    quorum_cost,
     quota_load,
     read_finding,
 )
@@ -91,10 +92,26 @@ class LabJob(BaseJob):
     def plan_control(self, mode: str) -> ControlExperiment:
         """Return lab 2's control for an experiment in `mode`: "ANY 1" for "async", and otherwise "async".
 
-        The control has a `mode`, and a `label` for its load, which `labkit.collect` and `fail_if` ignore. Use it in a
-        with-block, and set its `run` and `audit` there. A LabkitError in that block is not raised; the finding has it.
+        The control has a `mode`, and labels for its loads, which `labkit.collect` and `fail_if` ignore. Set its `cost`,
+        `run` and `audit` in a with-block. A LabkitError in that block is not raised; the finding has it.
         """
         return ControlExperiment("ANY 1" if mode == "async" else "async", mode_by_hand=mode)
+
+    def measure_cost(self, run: Run, modes: Sequence[str]) -> quorum_cost.QuorumCost:
+        """Compare the commit latency and the throughput of a write load in which the primary has alternated `modes`.
+
+        Each call of `node.configure` during the load begins a turn, whose first 0.1 s are not measured. Two
+        consecutive turns are a pair, with "async" and the synchronous mode in either order; otherwise this raises
+        BadInput. The result's `turns` is a DataFrame with one row for each turn.
+        """
+        return quorum_cost.measure_cost(run, modes)
+
+    def show_cost(self, cost: quorum_cost.QuorumCost | None) -> None:
+        """Display the result of `measure_cost` as a table with 95 % confidence intervals; nothing for None."""
+        from IPython.display import Markdown, display  # the slim distribution has no IPython
+
+        if cost is not None:
+            display(Markdown(quorum_cost.describe_method(cost)), quorum_cost.tabulate_cost(cost))
 
     def wait_for_mode(self, cluster: Cluster, mode: str) -> None:
         """Wait until pg_stat_replication has a synchronous replica, or for "async" has none. Raises WaitTimeout."""
@@ -106,12 +123,12 @@ class LabJob(BaseJob):
 
     def show_failover(self, run: Run, audit: RowAudit, control: ControlExperiment, rows: Mapping[Any, int]) -> None:
         """Display lab 2's finding, as `show_losses` does. `rows` has each replica's number of rows at the kill."""
-        self.show_losses(run, audit, control, [describe_failover(run, audit.node, rows)])
+        self.show_losses(run, audit, control, [describe_failover(run, audit, control, rows)])
 
     def show_losses(self, run: Run, audit: RowAudit, control: ControlExperiment, details: Sequence[str]) -> None:
         """Display lab 2's finding: the lost rows of `run` and of the control, and the sentences `details` on the fault.
 
-        If the control was skipped, the finding cites the newest stored kill in the other mode.
+        It gives the control's `cost`. If the control was skipped, it cites the newest stored kill in the other mode.
         """
         kernel_page.warn_if_outdated()
         fault = " ".join(filter(None, details))

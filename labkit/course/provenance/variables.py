@@ -47,7 +47,7 @@ def _parse_statement(statement: ast.stmt) -> Statement:
 def find_held_runs(value: object) -> Iterator[Run]:
     """Yield the runs in a value: a run, a background load, a dict or list of them, or lab 2's control."""
     if isinstance(value, ControlExperiment):
-        value = value.run
+        value = [value.run, value.cost.run if value.cost else None]
     for item in _list_items(value):
         for each in _list_items(item):  # lab 4 has a dict of lists
             run = each._run if isinstance(each, BackgroundRun) else each
