@@ -7,7 +7,7 @@ import time
 import psutil
 import psycopg
 import pytest
-from fixtures.clusters import paused, shared_cluster
+from fixtures.clusters import paused
 
 from labkit.clusters.waiting import wait_until
 from labkit.metrics import Sampler
@@ -21,10 +21,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def cluster(lab_data):
-    assert lab_data
-    with shared_cluster() as made:
-        yield made
+def cluster(module_cluster):
+    return module_cluster
 
 
 @pytest.fixture

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
 import pytest
-from fixtures.clusters import MakeCluster, shared_cluster
+from fixtures.clusters import MakeCluster
 from fixtures.clusters import server as control
 
 from labkit.clusters.cluster import Cluster
@@ -25,10 +24,8 @@ def lab_data(disk_data: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def cluster(lab_data: Path) -> Iterator[Cluster]:
-    assert lab_data
-    with shared_cluster() as made:
-        yield made
+def cluster(module_cluster):
+    return module_cluster
 
 
 def test_cpu_time_never_falls_while_backends_come_and_go(cluster: Cluster) -> None:

@@ -2,7 +2,6 @@
 
 import matplotlib.pyplot as plt
 import pytest
-from fixtures.clusters import shared_cluster
 
 import labkit
 from labkit.clusters.providers.attach.provider import AttachedNode
@@ -15,10 +14,8 @@ MIB = 2**20
 
 
 @pytest.fixture(scope="module")
-def cluster(lab_data):
-    assert lab_data
-    with shared_cluster() as made:
-        yield made
+def cluster(module_cluster):
+    return module_cluster
 
 
 def sum_wal_files(node):
