@@ -57,7 +57,10 @@ class IndexJob(StackJob):
         waiting.wait_for_backend([backend.search], ended_sessions=locks.ended_sessions)
 
     def create_index(self, backend: Backend, create_index: str) -> None:
-        """Run `create_index`, and wait for the replicas. It handles locks as `drop_index` does. Raises ClusterError."""
+        """Run `create_index`, and wait for the replicas. It handles locks as `drop_index` does.
+
+        Raises ClusterError, and BadInput if the backend fails afterwards.
+        """
         locks = self._watch_locks(backend)
         index_changes.execute(self._stack, locks, "create_index", create_index)
         dropped_indexes.forget(self._stack)
@@ -82,10 +85,9 @@ class IndexJob(StackJob):
         PostgreSQL counts a transaction's scans when it ends. If the scans that `plan` predicts are missing, this ends
         the backend's idle transactions that have not written. Raises BadInput if the backend then fails.
         """
-        use = self._measure_index_use(plan, loads)
+        use = self._get_index_use(plan, loads)
         if use.is_undecided:
             ended = index_use.end_transactions_that_hide_scans(self._stack, backend)
-            self._counted = None
             use = self._measure_index_use(plan, loads)
             sessions.recover_pool(backend.search)
             waiting.wait_for_backend([backend.search], ended_sessions=ended)
@@ -105,22 +107,25 @@ class IndexJob(StackJob):
         """
         warn_if_outdated()
         index_finding.check_steps(runs, plans)
-        use = self._measure_index_use(plans[index_finding.AFTER], runs[index_finding.AFTER])
+        use = self._get_index_use(plans[index_finding.AFTER], runs[index_finding.AFTER])
         display_outputs([index_finding.build_finding(runs, plans, use)])
 
-    def _measure_index_use(self, plan: str, loads: Sequence[Run]) -> index_use.IndexUse:
+    def _get_index_use(self, plan: str, loads: Sequence[Run]) -> index_use.IndexUse:
         """Count the scans once for each series of loads, so that the student's later queries do not add to them."""
-        ids = [run.id for run in loads]
-        if self._counted is None or self._counted[0] != ids:
-            tables = [run.table() for run in loads]
-            searches = sum(int(table["requests"].sum() - table["errors"].sum()) for table in tables)
-            new, before = self._list_new_indexes(), self._counters_before_loads
-            self._counted = ids, index_use.measure_index_use(self._stack, new, plan, before, searches)
-        return self._counted[1]
+        if self._counted and self._counted[0] == [run.id for run in loads]:
+            return self._counted[1]
+        return self._measure_index_use(plan, loads)
+
+    def _measure_index_use(self, plan: str, loads: Sequence[Run]) -> index_use.IndexUse:
+        tables = [run.table() for run in loads]
+        searches = sum(int(table["requests"].sum() - table["errors"].sum()) for table in tables)
+        new, before = self._list_new_indexes(), self._counters_before_loads
+        use = index_use.measure_index_use(self._stack, new, plan, before, searches)
+        self._counted = [run.id for run in loads], use
+        return use
 
     def _watch_locks(self, backend: Backend) -> LockWatch:
-        clients = sessions.find_backend_clients(self._stack, lambda: waiting.wait_for_backend([backend.search]))
-        return LockWatch(self._stack, clients)
+        return LockWatch(self._stack, index_use.find_search_clients(self._stack, backend))
 
     def _list_indexes(self) -> list[indexes.Index]:
         with self._stack.primary()._own_session() as connection:

@@ -108,9 +108,14 @@ def _find_cause_of_old_plan(stack: Cluster, backend: Backend, use: IndexUse) -> 
     return ""
 
 
+def find_search_clients(stack: Cluster, backend: Backend) -> sessions.ClientsByNode:
+    """Return the clients in pg_stat_activity that are busy while the backend serves one search."""
+    return sessions.find_backend_clients(stack, lambda: waiting.wait_for_backend([backend.search]))
+
+
 def end_transactions_that_hide_scans(stack: Cluster, backend: Backend) -> int:
     """End the backend's idle transactions that have not written, so that they report their scans. Return how many."""
-    clients = sessions.find_backend_clients(stack, lambda: waiting.wait_for_backend([backend.search]))
+    clients = find_search_clients(stack, backend)
     print_notice(
         "PostgreSQL counts a transaction's scans when it ends, so labkit ends the backend's idle transactions."
     )
