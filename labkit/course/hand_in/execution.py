@@ -42,12 +42,13 @@ def _list_cells_not_run(code: dict[int, Any]) -> list[int]:
 
     A tool such as nbstripout can remove the execution counts and keep the outputs. A cell that prints nothing then
     looks as if it had not been run, so only a lab's missing finding shows that the notebook is unfinished.
+    A cell with outputs has run, even if an editor has dropped its count.
     """
     uncounted = {number: cell for number, cell in code.items() if cell.get("execution_count") is None}
     are_counts_stripped = len(uncounted) == len(code) and any(cell.outputs for cell in code.values())
     if are_counts_stripped:
         return [number for number, cell in code.items() if "summary" in read_tags(cell) and not cell.outputs]
-    return [number for number, cell in uncounted.items() if _is_required(cell)]
+    return [number for number, cell in uncounted.items() if _is_required(cell) and not cell.outputs]
 
 
 def find_invalid_run_error(cells: list[Any]) -> str:

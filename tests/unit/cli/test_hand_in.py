@@ -373,7 +373,7 @@ def test_allow_errors_names_failed_and_unrun_cells(export):
 
 
 @pytest.mark.parametrize(
-    ("first_count", "last_tags", "not_run"), [(None, [], []), (None, ["summary"], [4]), (1, [], [2, 3, 4])]
+    ("first_count", "last_tags", "not_run"), [(None, [], []), (None, ["summary"], [4]), (1, [], [2, 4])]
 )
 def test_stripped_execution_counts_do_not_mean_that_cells_were_not_run(export, first_count, last_tags, not_run):
     cells = [new_code_cell("a = 1", execution_count=first_count), new_code_cell("b = 2")]
