@@ -60,6 +60,7 @@ APIS = {
                        key="", token="cookie", auth="Cookie", base="/api/v1"),
     "form": Backend("name surname handle:max12 phone:phone password:outdated", document="/api/swagger-json",
                     login="phone=phone", auth="bearer", encoding="form"),
+    "key-in-list": Backend(key="0"),
     "undocumented-form": Backend(auth="bearer", encoding="form"),
     "query": Backend("name surname username:max12 password:strong", document="/api/v1/v3/api-docs", key="",
                      login="username=username", auth="bearer", base="/api/v1", encoding="query"),

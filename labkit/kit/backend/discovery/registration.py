@@ -170,7 +170,7 @@ def _list_key_fields(discovery: Discovery, registration: _Registration) -> list[
     api, pairs = discovery.api, []
     if not api.sent_key_field:
         returned = match_names(_RETURNED_KEY, list_body_fields(registration.response.body))
-        pairs += [(name, "") for name in discovery.list_choices("key_field", [*returned, WHOLE_BODY, "0.id"])]
+        pairs += [(name, "") for name in discovery.list_choices("key_field", [*returned, WHOLE_BODY, "0.id", "0"])]
     if api.sent_key_field or not api.key_field:
         compiler = TemplateCompiler(list(api.users.columns), lambda _column: ())
         numbered = [
