@@ -6,7 +6,7 @@ In a closed loop, the mean latency is the number of users divided by the through
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
 
@@ -42,11 +42,10 @@ def warm_up(request: ApiRequest, vus: int, duration_s: float) -> None:
     run_probe(request, min(vus, _WARM_UP_USERS), choose_settling_s(duration_s))
 
 
-def choose_users(requests: Sequence[ApiRequest], duration_s: float) -> int:
-    """Probe the backend, and return the users for `vus = "auto"`: the course's 1,000, or as many as each query fits."""
-    max_latency_s = _choose_latency_s(duration_s)
-    limits = [find_user_limit(request, MAX_AUTO_USERS, duration_s, max_latency_s) for request in requests]
-    return min((limit.users for limit in limits if limit), default=MAX_AUTO_USERS)
+def find_auto_limit(request: ApiRequest, duration_s: float) -> UserLimit:
+    """Probe the backend, and return the limit for `vus = "auto"`: the course's 1,000 users, or as many as fit."""
+    limit = find_user_limit(request, MAX_AUTO_USERS, duration_s, _choose_latency_s(duration_s))
+    return limit or UserLimit(MAX_AUTO_USERS)
 
 
 def find_user_limit(

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
+import re
 import time
+import warnings
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
+from labkit._internal.log_translations import NO_CONNECTION_SLOT
 from labkit._internal.number_formatting import format_number, format_percent
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.errors import BadInput, Declined
+from labkit.errors import BadInput, ClusterError, Declined
 from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.backend import capacity, failed_requests, waiting
-from labkit.kit.backend.probe import NO_RESPONSE, run_probe
+from labkit.kit.backend.probe import NO_RESPONSE, Probe, run_probe
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.parameters.base import AUTO
 
@@ -23,6 +27,7 @@ _CONNECTION_LIMITS = """
 SELECT current_setting('max_connections')::int,
        current_setting('superuser_reserved_connections')::int
            + coalesce(current_setting('reserved_connections', true)::int, 0)"""  # the latter exists from PostgreSQL 16
+_REFUSAL = "|".join(map(re.escape, NO_CONNECTION_SLOT))
 _FILL_S, _POLL_S = 1.0, 0.05
 _SHRINK_POOLS = make_text_remedy(
     "limit the backends to smaller pools of the same size, or raise max_connections on the replicas and then on the "
@@ -62,30 +67,61 @@ def fit_users(
     waiting.wait_for_backend(reads)
     for request in reads:
         capacity.warm_up(request, wanted.vus, wanted.duration_s)
-    users = capacity.choose_users(reads, wanted.duration_s) if vus == AUTO else wanted.vus
+    users = _choose_users(reads, wanted.duration_s) if vus == AUTO else wanted.vus
     if len({request.api.origin.url for request in reads}) > 1:
         _check_connection_limit(stack, reads, users)
-    if vus == AUTO:
-        print_notice(f"The backend can serve these reads with vus = {users}.")
-    elif overload := _predict_overload(reads, users, wanted.duration_s):
+    if vus != AUTO and (overload := _predict_overload(stack, reads, users, wanted.duration_s)):
         if not allow_overload:
             raise overload.to_error()
         print_notice(f"Warning: {overload.reason}. Try vus = {overload.users}.")
     return users
 
 
-def _predict_overload(requests: Sequence[ApiRequest], vus: int, duration_s: float) -> failed_requests.Overload | None:
+def _choose_users(requests: Sequence[ApiRequest], duration_s: float) -> int:
+    """Print and return the users that fit every request. If failures decide the number, a hand-in reports them."""
+    limits = {request: capacity.find_auto_limit(request, duration_s) for request in requests}
+    users = min(limit.users for limit in limits.values())
+    deciding = {request: limit for request, limit in limits.items() if limit.users == users}
+    if failures := [_describe_limit(each.name, limit) for each, limit in deciding.items() if limit.failed_probe]:
+        reason = f"requests failed with more users: {'; '.join(failures)}"
+        print_notice(f"Warning: labkit chose vus = {users}, because {reason}.", in_hand_in=True)
+    else:
+        print_notice(f"The backend can serve these reads with vus = {users}.")
+    return users
+
+
+def _predict_overload(
+    stack: Cluster, requests: Sequence[ApiRequest], vus: int, duration_s: float
+) -> failed_requests.Overload | None:
     """Probe each request, and return an Overload if one would time out or fail with `vus` users."""
     limits = {each: limit for each in requests if (limit := capacity.find_user_limit(each, vus, duration_s))}
     if not limits:
         return None
     evidence = "; ".join(_describe_limit(request.name, limit) for request, limit in limits.items())
-    statuses = [limit.failed_probe.failure_status for limit in limits.values() if limit.failed_probe]
+    failed_probes = {request: limit.failed_probe for request, limit in limits.items() if limit.failed_probe}
     return failed_requests.Overload(
         f"{vus:,} users would overload the backend: {evidence}",
         min(limit.users for limit in limits.values()),
-        can_be_allowed=not any(failed_requests.is_wrong_request(f"LK{status}") for status in statuses),
+        can_be_allowed=not any(_has_wrong_requests(stack, request, probe) for request, probe in failed_probes.items()),
     )
+
+
+def _has_wrong_requests(stack: Cluster, request: ApiRequest, probe: Probe) -> bool:
+    """Return whether a probe got a status such as 400, and a repetition makes no server log "too many clients"."""
+    if not failed_requests.is_wrong_request(f"LK{probe.failure_status}"):
+        return False
+    earlier = _read_last_refusals(stack)
+    run_probe(request, probe.users, _FILL_S)
+    return _read_last_refusals(stack) == earlier
+
+
+def _read_last_refusals(stack: Cluster) -> dict[str, list[str]]:
+    """Return the time at which each node last logged a lack of connection slots. An attached server has no log."""
+    times = {}
+    for node in stack.nodes:
+        with contextlib.suppress(ClusterError), warnings.catch_warnings(action="ignore"):  # of a log that is too long
+            times[node.name] = [str(logged) for logged in node.log(_REFUSAL)["time"].tail(1)]
+    return times
 
 
 def _describe_limit(name: str, limit: capacity.UserLimit) -> str:

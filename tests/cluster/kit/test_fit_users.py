@@ -48,12 +48,17 @@ def test_auto_chooses_users_that_fit_the_slower_query(stack, backend):
     assert 4 <= labkit.fit_users(stack, reads, duration_s=2) <= 8
 
 
-def test_auto_chooses_users_with_which_no_request_fails(backend):
-    assert capacity.choose_users([backend.define_read("get-user", limit_concurrency(20, 404))], 300) == 16
+def test_auto_chooses_users_with_which_no_request_fails_and_says_why(backend, monkeypatch):
+    notices = []
+    monkeypatch.setattr(user_fitting, "print_notice", lambda text, in_hand_in: notices.append((text, in_hand_in)))
+    assert user_fitting._choose_users([backend.define_read("get-user", limit_concurrency(20, 404))], 300) == 16
+    ((text, is_in_hand_in),) = notices
+    assert re.search(r"vus = 16, .*get-user failed with 64 users \(status 404\)", text)
+    assert is_in_hand_in
 
 
 def test_auto_keeps_1000_users_for_a_backend_that_only_has_a_high_latency(backend):
-    assert capacity.choose_users([backend.define_read("get-user", lambda: time.sleep(0.2))], 300) == 1000
+    assert capacity.find_auto_limit(backend.define_read("get-user", lambda: time.sleep(0.2)), 300).users == 1000
 
 
 def test_a_high_latency_is_not_taken_for_a_low_capacity(backend):
@@ -72,11 +77,27 @@ def test_users_that_cause_failures_are_refused_with_a_number_that_fits(stack, ba
     assert labkit.load_test(stack, search, vus=users, duration_s=0.5).table().errors.any() == can_go_on
 
 
-def test_the_advice_fits_the_weaker_of_two_backends(backend):
+def test_status_400_for_refused_connections_is_an_overload_that_can_be_allowed(stack, backend):
+    url = stack.primary().url
+
+    def query_without_pool():
+        try:
+            with psycopg.connect(url):
+                return time.sleep(0.5)
+        except psycopg.OperationalError:
+            return 400
+
+    read = backend.define_read("get-user", query_without_pool)
+    with pytest.raises(Declined, match=r"(?s)status 400.*allow_overload"):
+        labkit.fit_users(stack, read, 64, duration_s=0.5)
+    failed_requests.check_requests(labkit.load_test(stack, read, vus=64, duration_s=1))
+
+
+def test_the_advice_fits_the_weaker_of_two_backends(stack, backend):
     with serve_routes() as second:
         weaker = backend.define_read("get-user", limit_concurrency(2, 503))
         stronger = second.define_read("get-user", limit_concurrency(8, 503))
-        assert user_fitting._predict_overload([weaker, stronger], 16, 20).users == 1
+        assert user_fitting._predict_overload(stack, [weaker, stronger], 16, 20).users == 1
 
 
 @pytest.mark.parametrize(("successes", "status"), [(0, 500), (100, 401)], ids=["broken", "token expires"])
