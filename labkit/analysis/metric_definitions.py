@@ -112,6 +112,7 @@ COUNTER_RATES = {
     "written_bytes_total": ("written_bytes_per_s", 1.0),
     "received_bytes_total": ("received_bytes_per_s", 1.0),
     "sent_bytes_total": ("sent_bytes_per_s", 1.0),
+    "sessions_total": ("sessions_per_s", 1.0),
     "pool_opened_total": ("pool_opened_per_s", 1.0),
     "pool_acquires_total": ("pool_acquires_per_s", 1.0),
     "pool_acquire_seconds_total": ("pool_acquire_s_per_s", 1.0),

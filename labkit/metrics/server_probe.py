@@ -1,8 +1,8 @@
 """The probes of one server: its SQL statistics and its resource usage.
 
-Connections come from pg_stat_activity, replica lag from pg_stat_replication, and the size of pg_wal from
-pg_ls_waldir(). The server's provider measures CPU, memory, I/O and the size of the data directory. Without
-/proc/PID/io, the I/O of an embedded server comes from pg_stat_io.
+Connections come from pg_stat_activity, new sessions from pg_stat_database, replica lag from pg_stat_replication, and
+the size of pg_wal from pg_ls_waldir(). The server's provider measures CPU, memory, I/O and the size of the data
+directory. Without /proc/PID/io, the I/O of an embedded server comes from pg_stat_io.
 """
 
 from __future__ import annotations
@@ -59,7 +59,10 @@ SELECT count(*) AS clients,
        -- A disconnected replica's receiver has the status 'streaming' for a moment, each time that it is refused.
        CASE WHEN pg_is_in_recovery()
             THEN EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming' OR status IS NULL)
-                 AND NOT starts_with(current_setting('primary_slot_name'), '{DISCONNECTED_PREFIX}') END AS is_streaming
+                 AND NOT starts_with(current_setting('primary_slot_name'), '{DISCONNECTED_PREFIX}') END AS is_streaming,
+       -- pg_stat_database has this column from PostgreSQL 14.
+       (SELECT (to_jsonb(d) ->> 'sessions')::float8 FROM pg_stat_database d
+        WHERE datname = current_database()) AS sessions
 FROM clients"""
 _SET_TIMEOUT = """
 SELECT set_config(name, least(nullif(setting::int, 0), 2000)::text, false) FROM pg_settings
@@ -219,13 +222,15 @@ class ServerStatisticsProbe(Probe):
             row = await self._query_statistics()
         assert row is not None
         sampled_s = time.monotonic()
-        *columns, timeline, is_streaming = row
+        *columns, timeline, is_streaming, sessions = row
         clients, *counts, settings, replay_lsn, senders, restart_lsns, flushed_lsn, written_lsn = columns
         readings: list[Reading] = [
             (self.node, f"connections_{state}", float(count)) for state, count in zip(_STATES, counts, strict=True)
         ]
         # `connections_other` counts backends that are starting, in a fast-path call, or have track_activities off.
         readings.append((self.node, "connections_other", float(clients - sum(counts))))
+        if sessions is not None:
+            readings.append((self.node, "sessions_total", sessions))
         if self._wal_bytes is not None:
             readings.append((self.node, "pg_wal_bytes", self._wal_bytes))
         if self._needs_io_statistics:

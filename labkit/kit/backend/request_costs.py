@@ -22,6 +22,11 @@ def list_scanning_queries(facts: FactsByStep) -> list[str]:
     return list(_select_costs(facts, SCANNED_ROWS, MIN_SCANNED_ROWS))
 
 
+def list_connecting_queries(facts: FactsByStep) -> list[str]:
+    """List the queries for whose every request the backend opens a connection in some step."""
+    return list(_select_costs(facts, SESSIONS, _MIN_SESSIONS))
+
+
 def name_connecting_queries(facts: FactsByStep) -> str:
     """Name the queries for whose every request the backend opens a connection; "" if there are none."""
     connecting = _select_costs(facts, SESSIONS, _MIN_SESSIONS)

@@ -3,10 +3,12 @@
 import contextlib
 import itertools
 import re
+import time
 
 import psycopg
 import pytest
 from bs4 import BeautifulSoup
+from fixtures.route_backend import serve_routes
 
 import labkit
 from labkit.analysis.frames.saturation_rules import Saturation
@@ -109,6 +111,28 @@ def test_one_sentence_names_the_limit_of_every_load(loads, monkeypatch, limits, 
     assert described.summarize().endswith(summary)
     explanations = described.list_explanations()
     assert remedy in explanations[0] if remedy else not explanations
+
+
+@pytest.mark.parametrize("keeps_connections", [True, False])
+def test_a_pool_that_reopens_connections_under_load_gets_no_advice_on_cpu(servers, monkeypatch, keeps_connections):
+    url, requests = servers.primary().url, itertools.count()
+
+    def respond():
+        time.sleep(0.02)
+        if not keeps_connections and next(requests) % 2:
+            psycopg.connect(url).close()
+
+    with serve_routes() as backend:
+        run = labkit.load_test(servers, backend.define_read("get-user", respond), vus=4, duration_s=2.5)
+    opened_per_s = labkit.frames.resources(run).query("node == 'pg1' and metric == 'sessions_per_s'").value.mean()
+    expected_per_s = 0 if keeps_connections else run.table().requests_per_s.item() / 2
+    assert opened_per_s == pytest.approx(expected_per_s, rel=0.3, abs=3)
+    monkeypatch.setattr(read_limits, "find_saturation", lambda _: ONE_CORE)
+    described = read_limits.ReadLimits({"before": {"get-user": run}})
+    assert ("new connections" in described.summarize()) != keeps_connections
+    *facts, advice = described.list_explanations()
+    assert ("more worker processes" if keeps_connections else "a pool that keeps") in advice
+    assert any("connections per second" in fact for fact in facts) != keeps_connections
 
 
 def list_limits(described):

@@ -4,7 +4,7 @@ import contextlib
 
 import psutil
 import pytest
-from fixtures.clusters import paused, shared_cluster
+from fixtures.clusters import paused
 
 from labkit.clusters.system import procfs
 from labkit.clusters.waiting import wait_until
@@ -36,10 +36,8 @@ def lab_data(disk_data):
 
 
 @pytest.fixture(scope="module")
-def cluster(lab_data):
-    assert lab_data
-    with shared_cluster() as made:
-        yield made
+def cluster(module_cluster):
+    return module_cluster
 
 
 @pytest.fixture
@@ -99,7 +97,7 @@ def test_every_metric_is_sampled_or_listed_as_not_measured(cluster, run, primary
     for node in cluster.nodes:
         measured = set(samples[samples.node == node.name].metric)
         expected = USAGE | DISK | CONNECTIONS | LOAD | {"in_recovery"} | (set() if node is primary else REPLICA)
-        assert measured == expected
+        assert measured == expected | {"sessions_total"}
         assert set(sampler.not_measured[node.name]) == NOT_BY_PROCESS | ({"load_seconds_total"} - LOAD)
         assert all(sampler.not_measured[node.name].values())
     assert run.events().empty

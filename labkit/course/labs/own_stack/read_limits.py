@@ -6,17 +6,21 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from labkit._internal.number_formatting import format_number
 from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, LoadUsage, list_load_usages
 from labkit.analysis.frames.outside_backend import list_backend_processes
-from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.frames.row_helpers import filter_rows, group_by
 from labkit.analysis.frames.saturation_rules import OTHER_PROGRAMS, Saturation, find_saturation
 from labkit.analysis.summaries.html import render_inline_code
 from labkit.course.labs.own_stack.step_runs import get_load_facts
 from labkit.kit.backend import request_costs
 from labkit.results.store import Run
+
+_MIN_SESSIONS_PER_REQUEST = 0.1  # A new session costs about as much CPU as ten look-ups by key, or more.
+_MIN_SESSIONS_PER_S = 10.0  # A pool that only grows to its size opens fewer.
 
 
 class ReadLimits:
@@ -29,6 +33,7 @@ class ReadLimits:
         first = next(iter(queries))
         self._facts = {f"{step} the move": get_load_facts(runs[first], step) for step, runs in runs_by_step.items()}
         self._limits = {key: find_saturation(usage) for key, usage in self._usages.items()}
+        self._reconnecting = [key for key, usage in self._usages.items() if _opens_many_sessions(usage)]
 
     @property
     def is_labkit_a_limit(self) -> bool:
@@ -86,6 +91,8 @@ class ReadLimits:
 
     def _advise(self, key: tuple[str, str], *, scans_table: bool) -> str:
         """Name what would raise a load's limit. Loads that share a limit agree on whether cores are lacking."""
+        if key in self._reconnecting and not scans_table and self._limits[key].kind != "generator":
+            return "a pool that keeps its connections open"
         sharing = [other for other in self._limits if self._name_limit(other) == self._name_limit(key)]
         lacks_core = any(_lacks_spare_core(self._usages[other], self._limits[other].node) for other in sharing)
         remedy = _suggest_remedy(self._limits[key], self._usages[key], scans_table=scans_table, lacks_core=lacks_core)
@@ -100,7 +107,21 @@ class ReadLimits:
             for remedy, keys in by_remedy.items()
             if remedy
         ]
-        return [*request_costs.describe_costs(self._facts), *advice]
+        return [*request_costs.describe_costs(self._facts), *self._describe_reopening_pool(), *advice]
+
+    def _describe_reopening_pool(self) -> list[str]:
+        """Return a sentence if the backend kept opening connections under load, but not for a request alone."""
+        if not (keys := self._list_reopening_loads()):
+            return []
+        rate = format_number(max(_count_sessions_per_s(self._usages[key]) for key in keys), 2)
+        return [
+            f"Under load, the backend opened up to {rate} connections per second{self._name_loads(keys)} "
+            "(`pg_stat_database.sessions`). Its pool probably closes those above its minimum size."
+        ]
+
+    def _list_reopening_loads(self) -> list[tuple[str, str]]:
+        without_pool = request_costs.list_connecting_queries(self._facts)
+        return [(query, step) for query, step in self._reconnecting if query not in without_pool]
 
     def _describe_failure_causes(self) -> list[str]:
         """State the facts that explain failed requests: the first of each type, because the warnings have them all."""
@@ -121,6 +142,8 @@ class ReadLimits:
         parts += [f"{query} scans a large table" for query in request_costs.list_scanning_queries(self._facts)]
         if connecting := request_costs.name_connecting_queries(self._facts):
             parts.append(f"the backend opens a connection for each request of {connecting}")
+        if reopening := self._list_reopening_loads():
+            parts.append(f"under load, the backend kept opening new connections{self._name_loads(reopening)}")
         parts += self._describe_unmeasured_backends()
         return " ".join([*self._describe_failure_causes(), "; ".join(parts) + "."])
 
@@ -145,6 +168,17 @@ class ReadLimits:
 def _select_usage(run: Run, step: str) -> LoadUsage:
     usages = list_load_usages(run)
     return next((usage for usage in usages if usage.arm == step), usages[0])
+
+
+def _count_sessions_per_s(usage: LoadUsage) -> float:
+    """Return the rate of pg_stat_database.sessions over all nodes; 0 if it was not sampled, as up to labkit 0.14."""
+    rates = filter_rows(usage.samples, metric="sessions_per_s")
+    return float(rates.groupby("node", observed=True)["value"].mean().sum())
+
+
+def _opens_many_sessions(usage: LoadUsage) -> bool:
+    requests_per_s = usage.average(lambda block: block.measured / block.measured_s)
+    return _count_sessions_per_s(usage) >= max(_MIN_SESSIONS_PER_S, _MIN_SESSIONS_PER_REQUEST * requests_per_s)
 
 
 def _lacks_spare_core(usage: LoadUsage, name: str) -> bool:
