@@ -199,7 +199,7 @@ _example-report-lab-4: install
 	docker compose up --build --detach --wait && \
 	docker compose run --detach -T --no-deps --name example-before --publish 127.0.0.1:8081:8080 backend && \
 	$(PAPERMILL) notebooks/labs/4_your_own_stack.ipynb build/lab4.ipynb -p project $$COMPOSE_PROJECT_NAME \
-	  -p before_url http://127.0.0.1:8081 -p move_reads 'READ_FROM=replicas $(MOVE)' -p move_reads_back 'READ_FROM=primary $(MOVE)' \
+	  -p before_url http://127.0.0.1:8081 -p move_reads 'READ_FROM=replicas $(MOVE)' -p move_reads_back 'READ_FROM=primary $(MOVE) --force-recreate' \
 	  -p allow_undo True -p allow_quota True -p fail_if invalid
 	rm -rf docs/example_report_lab_4
 	$(BIN)/labkit hand-in build/lab4.ipynb -o docs/example_report_lab_4/README.md
