@@ -196,6 +196,10 @@ class NodeConnectionPool:
         """The start times of the queued requests, in ns."""
         self.open_count = 0
         """The number of open connections, idle or busy."""
+        self.finished_count = 0
+        """The busy connections whose request has just finished: 1 while the event loop routes that user's next one."""
+        self.is_returning_errors = False
+        """Whether the node's latest response was an error, on a connection that stayed open."""
         self.latency_ns = 0.0
         """A moving average of the node's latency. Maintained only if the routing policy needs it."""
         self.connect_error = ""
@@ -216,7 +220,9 @@ class NodeConnectionPool:
     @property
     def in_flight(self) -> int:
         """The number of queued and running requests, or sys.maxsize to make routing avoid an unreachable node."""
-        return sys.maxsize if self.is_node_unreachable else len(self.waiting) + self.open_count - len(self.idle)
+        if not self.open_count and self.is_node_unreachable:  # The first test saves a call for every request.
+            return sys.maxsize
+        return len(self.waiting) + self.open_count - len(self.idle) - self.finished_count
 
     @property
     def connecting_slots(self) -> Iterator[ConnectionSlot]:
@@ -315,6 +321,7 @@ class NodeConnectionPool:
         """Close a connection and mark it as down, so that the pool reopens it later."""
         if slot.state in (IDLE, BUSY):
             self.open_count -= 1
+            self.is_returning_errors = False
         self._unregister_socket(slot, by_fd)
         slot.disconnect()
         if slot.state == IDLE:

@@ -384,6 +384,7 @@ class LoadEngine:
                 else:
                     continue
                 pool = slot.pool
+                pool.is_returning_errors = False
                 if write_log is not None:
                     write_log.record_acknowledged(slot, now)
                 start, at = slot.start_ns, recorder.offset
@@ -392,7 +393,9 @@ class LoadEngine:
                 if at == limit:
                     recorder.flush()
                 if plain:
+                    pool.finished_count = 1
                     target = pools[pick()]
+                    pool.finished_count = 0
                     target.waiting.append(now)
                 else:
                     target = pool
@@ -616,6 +619,7 @@ class LoadEngine:
         self._problems.setdefault(sqlstate, f"{self._names[slot.node]}: {text}")
         slot.state = IDLE
         slot.pool.idle.append(slot)
+        slot.pool.is_returning_errors = True
         self._fail_request(slot, now, sqlstate, rows, outcome)
         self._send_queued_requests(slot.pool, now)
         return True

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from labkit._internal import files
+from labkit._internal.names import Policy
 from labkit.loadgen.generator.connections import NodeConnectionPool
 from labkit.loadgen.generator.records import SUCCESS_CODE
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.routing.policies import NodePicker, make_node_picker, update_ewma
+from labkit.loadgen.routing.policies import NodePicker, make_node_picker, make_round_robin_picker, update_ewma
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
+
+_POLICIES_THAT_COUNT_REQUESTS = ("least-in-flight", "two-random-choices")
 
 
 class RouteFileNodePicker:
@@ -55,19 +59,41 @@ def build_node_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodeConnecti
 
     The picker follows the load's routing policy, and is seeded for reproducibility. If the workload sends all writes to
     one node (`writer`), that node gets the share of requests that write, and the policy spreads the rest over the
-    workload's `readers`.
+    workload's `readers`. A writer that is also a reader gets an equal share of the reads under every policy, because
+    its mix of scripts is computed from that share.
     """
     rng, load = random.Random(spec.seed), spec.workload
     if not isinstance(load, ScriptWorkload) or not load.writer:
-        return lambda pools: make_node_picker(spec.policy, pools, rng)
+        return lambda pools: _make_pool_picker(spec.policy, pools, rng)
 
     def split_reads_and_writes(pools: Sequence[NodeConnectionPool]) -> NodePicker:
         readers = [i for i, pool in enumerate(pools) if pool.name in load.readers]
         (writer,) = (i for i, pool in enumerate(pools) if pool.name == load.writer)
-        pick, write_share = make_node_picker(spec.policy, [pools[i] for i in readers], rng), load.write_share
-        return lambda: writer if rng.random() < write_share else readers[pick()]
+        replicas = [i for i in readers if i != writer]
+        pick, write_share = _make_pool_picker(spec.policy, [pools[i] for i in replicas], rng), load.write_share
+        is_read_for_writer = itertools.cycle([i == writer for i in readers]).__next__
+        return lambda: writer if rng.random() < write_share or is_read_for_writer() else replicas[pick()]
 
     return split_reads_and_writes
+
+
+def _make_pool_picker(policy: Policy, pools: Sequence[NodeConnectionPool], rng: random.Random) -> NodePicker:
+    """Return the policy's picker. One that counts requests in flight is round-robin while a node returns errors.
+
+    An error is usually faster than a result. The failing node would look idle, and attract almost every request.
+    """
+    pick_by_policy = make_node_picker(policy, pools, rng)
+    if policy not in _POLICIES_THAT_COUNT_REQUESTS or len(pools) < 2:
+        return pick_by_policy
+    pick_round_robin = make_round_robin_picker(pools)
+
+    def pick_node() -> int:
+        for pool in pools:
+            if pool.is_returning_errors:
+                return pick_round_robin()
+        return pick_by_policy()
+
+    return pick_node
 
 
 def add_latency_tracking(pack: Callable[..., None], pools: Sequence[NodeConnectionPool]) -> Callable[..., None]:

@@ -77,12 +77,19 @@ def _make_random_picker(nodes: Sequence[object], rng: random.Random) -> NodePick
 
 def _make_least_in_flight_picker(nodes: Sequence[NodeLoad]) -> NodePicker:
     """Return a picker that chooses the node with the fewest operations in flight. Ties are broken round-robin."""
-    count, picked = len(nodes), len(nodes) - 1
+    if len(nodes) < 2:
+        return make_round_robin_picker(nodes)
+    numbered, picked = list(enumerate(nodes)), len(nodes) - 1
+    order_after = [numbered[index + 1 :] + numbered[: index + 1] for index in range(len(nodes))]
 
     def pick_node() -> int:
+        # This loop is several times faster than min() with a key function.
         nonlocal picked
-        after = picked + 1
-        picked = min(range(after, after + count), key=lambda i: nodes[i % count].in_flight) % count
+        fewest = None
+        for index, node in order_after[picked]:
+            in_flight = node.in_flight
+            if fewest is None or in_flight < fewest:
+                picked, fewest = index, in_flight
         return picked
 
     return pick_node

@@ -15,6 +15,8 @@ from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.loadgen.generator import records, target_selection
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.workloads.get_user import GetUserWorkload
+from labkit.loadgen.workloads.script.parser import parse_script
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.schema.events import ProbeFailed
 
 ONE_ROUND = {"cluster": "own", "users": 500, "vus": 20, "rounds": 1, "duration_s": 1, "warmup_s": 0.1}
@@ -65,6 +67,18 @@ def test_requests_for_a_dead_node_fail_at_once_and_the_other_node_serves(seeded,
     assert len(refused) == pytest.approx(len(served), rel=0.05, abs=25)  # round-robin
     # A refusal takes about 0.2 ms. Waiting for the next attempt to connect took about 300 ms.
     assert refused["latency_ns"].median() < 50e6
+
+
+@pytest.mark.parametrize("when", [ClosedLoop(20), OpenLoop(400)], ids=["users", "rate"])
+def test_least_in_flight_gives_a_node_that_fails_fast_only_its_share(cluster, tmp_path, when):
+    script = parse_script("SELECT pg_sleep(0.01 / pg_is_in_recovery()::int)", "fails-on-primary", {})
+    workload = ScriptWorkload("fails-on-primary", (script,), (1,))
+    spec = a_spec(workload, targets(cluster.nodes), when, tmp_path / "run", policy="least-in-flight")
+    with running_load(spec) as load:
+        load.wait_for(400)
+    failed = load.ops["outcome"] != "ok"
+    assert set(load.ops["node"][failed]) == {cluster.primary().name}
+    assert failed.mean() == pytest.approx(1 / 3, abs=0.05)
 
 
 def test_virtual_users_back_off_while_refused_and_resume_when_the_node_is_back(victim, tmp_path):

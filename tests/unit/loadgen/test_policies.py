@@ -6,6 +6,7 @@ import random
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import get_args
 
 import pytest
@@ -13,13 +14,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from labkit._internal.names import Policy
+from labkit.loadgen.generator.target_selection import build_node_picker_factory
 from labkit.loadgen.routing.policies import make_node_picker, update_ewma
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 
 @dataclass
 class Pool:
     in_flight: int = 0
     latency_ns: float = 0.0
+    name: str = ""
+    is_returning_errors: bool = False
 
 
 @given(name=st.sampled_from(get_args(Policy)), busy=st.lists(st.integers(0, 5), min_size=1, max_size=9))
@@ -66,6 +71,15 @@ def test_latency_weighted_policy_sends_a_quarter_of_requests_to_a_three_times_sl
     assert served[1] == pytest.approx(2000, rel=0.1)
     slow.latency_ns = 0.0  # a new node has no latency estimate
     assert Counter(pick() for _ in range(8000))[1] == pytest.approx(4000, rel=0.1)
+
+
+@pytest.mark.parametrize("name", get_args(Policy))
+def test_busy_primary_that_also_reads_keeps_the_weights_of_a_mix(name: Policy) -> None:
+    pools = [Pool(50, 9e6, "pg1"), Pool(0, 1e6, "pg2"), Pool(0, 1e6, "pg3")]
+    mix = ScriptWorkload("mix", (), (3, 1), (), (False, True), writer="pg1", readers=("pg1", "pg2", "pg3"))
+    pick = build_node_picker_factory(SimpleNamespace(seed=1, workload=mix, policy=name))(pools)
+    on_primary = Counter(pick() for _ in range(8000))[0] / 8000
+    assert on_primary * mix.compute_script_shares("pg1")[1] == pytest.approx(1 / 4, abs=0.01)
 
 
 def test_random_policy_picks_nodes_uniformly() -> None:
