@@ -111,6 +111,11 @@ def anomaly_prediction_parameter_name(anomaly: Anomaly) -> str:
     return f"expect_{anomaly.replace('-', '_')}"
 
 
+def shorten_arm_name(name: str) -> str:
+    """Return the name of an arm, or of a block on it, for display. Stored names say `round-robin` under any policy."""
+    return name.replace(REPLICAS, "replicas").replace(ALL_NODES, "all-nodes")
+
+
 def service_bypass_arm_name(arm: str) -> str:
     """Return the name of the arm that queries the nodes directly, bypassing the HTTP service."""
     return f"{arm}-direct"

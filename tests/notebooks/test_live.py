@@ -129,7 +129,7 @@ def test_interactive_notebook_shows_one_live_figure_updated_in_place(cluster: Cl
     lines = [element for element in above_cpu if element.tag.endswith("polyline")]
     assert len(lines) == 2 * 3  # throughput, p50 and p99 of both arms
     assert all(len(line.get("points", "").split()) >= 3 for line in lines)
-    assert "get-user · round 1 · replicas-round-robin · 20 users" in updates[-1]
+    assert "get-user · round 1 · replicas · 20 users" in updates[-1]
     notebook.assert_no_chart_remains()
 
 

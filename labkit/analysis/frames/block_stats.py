@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
+from labkit._internal.names import shorten_arm_name
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
@@ -46,9 +47,9 @@ def blocks(run: Run) -> pd.DataFrame:
 def list_loads_with_busy_generator(run: Run) -> list[str]:
     """List the loads, such as `replicas at 64 users`, at which a load generator used more than 90 % of its core."""
     loads = [
-        f"{row.arm} at {format_quantity(round(row.vus), 'user')}"
+        f"{shorten_arm_name(row.arm)} at {format_quantity(round(row.vus), 'user')}"
         if not np.isnan(row.vus)
-        else f"{row.arm} at {row.offered_per_s:,.0f}/s"
+        else f"{shorten_arm_name(row.arm)} at {row.offered_per_s:,.0f}/s"
         for row in iter_rows(blocks(run))
         if row.generator_cpu_percent > MAX_GENERATOR_CPU_PERCENT
     ]

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from labkit._internal.log_translations import KILLED_BY_SIGNAL_9, NO_CONNECTION_SLOT
-from labkit._internal.names import DISCONNECTED_PREFIX
+from labkit._internal.names import DISCONNECTED_PREFIX, shorten_arm_name
 from labkit._internal.number_formatting import MIB, format_quantity, join_with_and
 from labkit.analysis.frames import request_stats, run_time_axis
 from labkit.analysis.frames.error_matching import read_failed_requests
@@ -201,7 +201,9 @@ def _describe_time(run: Run, at_ns: int) -> str:
     """Name a time as the charts show it."""
     (time,) = iter_rows(run_time_axis.locate_times(run, [at_ns]))
     when = "during the warm-up" if time.second < 0 else f"at {time.second:.1f} s"
-    return f"{when} of {time.workload} on {time.arm}" if "arm" in run_time_axis.list_time_columns(run) else when
+    if "arm" not in run_time_axis.list_time_columns(run):
+        return when
+    return f"{when} of {time.workload} on {shorten_arm_name(time.arm)}"
 
 
 # --- connections --------------------------------------------------------------------------------------------------

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit._internal.names import shorten_arm_name
 from labkit._internal.number_formatting import format_percent, format_quantity
 from labkit.analysis.frames import interleaved_time_slices, node_outages, suspensions
 from labkit.analysis.frames.host_cpu import build_unread_cpu_usage, pooled_cpu_usage, split_cpu_usage_by_consumer
@@ -198,7 +199,7 @@ def validity(run: Run) -> list[str]:
     """
     problems, error_rate_problems = validity_problems(run), find_error_rate_problems(run)
     for row in iter_rows(headline(run)):
-        load_name = f"{row.workload}, {row.arm}"
+        load_name = _name_load(row.workload, row.arm)
         blocks = [block for block in list_result_blocks(run) if (block.workload, block.arm) == (row.workload, row.arm)]
         # If a server hangs, every user is stuck in a request that began during the warm-up. The measured part then has
         # no requests and no errors, so also check the errors of the whole block.
@@ -214,6 +215,10 @@ def validity(run: Run) -> list[str]:
     return problems + interleaved_time_slices.describe_failed_requests(run)
 
 
+def _name_load(workload: str, arm: str) -> str:
+    return f"{workload}, {shorten_arm_name(arm)}"
+
+
 def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
     """Map each (workload, arm) with an error rate above 1 % to the sentence that `validity` reports for it."""
     problems = {}
@@ -227,7 +232,7 @@ def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
             problem = f"{percent} of the requests were errors, more than {100 * MAX_ERROR_SHARE:g} %"
             if explained:
                 problem += f", not counting the {explained.total():,} that operations on the cluster explain"
-            problems[key] = f"{row.workload}, {row.arm}: {problem}{describe_most_common_error(blocks, explained)}"
+            problems[key] = f"{_name_load(*key)}: {problem}{describe_most_common_error(blocks, explained)}"
     return problems
 
 
@@ -262,5 +267,5 @@ def validity_problems(run: Run) -> list[str]:
     for row in iter_rows(failures[failures["sqlstate"] == SQLSTATE_WRONG_RESPONSE]):
         first = f", the first one {row.message}" if row.message else ""
         wrong = format_quantity(row.requests, "response was wrong", "responses were wrong")
-        problems.append(f"{row.workload}, {row.arm}: {wrong}{first}")
+        problems.append(f"{_name_load(row.workload, row.arm)}: {wrong}{first}")
     return problems

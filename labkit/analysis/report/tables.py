@@ -11,6 +11,7 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal.full_text_frame import FullTextFrame
+from labkit._internal.names import shorten_arm_name
 from labkit._internal.number_formatting import (
     MIB,
     UNKNOWN,
@@ -413,6 +414,8 @@ def _collect_run_conditions(run: Run) -> dict[str, str]:
             "labkit and its load generator ran outside it, so their CPU use is additional"
         )
     facts |= {name: value for name, value in run.parameters.items() if name != "run_id"}
+    if "on" in facts:
+        facts["on"] = shorten_arm_name(str(facts["on"]))
     # A parameter may have the name of a setting, and keeps its row.
     facts |= {name: value for name, value in server_settings.describe_settings(run).items() if name not in facts}
     return {name: UNKNOWN if value is None else str(value) for name, value in facts.items()}

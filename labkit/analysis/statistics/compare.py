@@ -19,7 +19,7 @@ from typing import Any, Literal
 import numpy as np
 import pandas as pd
 
-from labkit._internal.names import PRIMARY_ONLY, REPLICAS
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS, shorten_arm_name
 from labkit.analysis import frames
 from labkit.analysis.frames import block_timeline, interleaved_time_slices
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm
@@ -346,7 +346,8 @@ _IGNORED_PARAMETERS = ("run_id", "cluster", "keep_cluster", "seed_is_random")
 
 
 def _parameter_value(run: Run, name: str) -> object:
-    return recorded_options.read_options(run).get(name)
+    value = recorded_options.read_options(run).get(name)
+    return shorten_arm_name(str(value)) if name == "on" and value else value
 
 
 def _describe_values(group: RunGroup, name: str) -> object:
@@ -393,7 +394,7 @@ def _list_connection_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any
         for group in (a, b)
     )
     return [
-        {"parameter": f"connections of {arm}", "A": first[arm], "B": second[arm]}
+        {"parameter": f"connections of {shorten_arm_name(arm)}", "A": first[arm], "B": second[arm]}
         for arm in first
         if arm in second and first[arm] != second[arm]
     ]

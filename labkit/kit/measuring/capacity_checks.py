@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from labkit._internal.names import shorten_arm_name
 from labkit._internal.number_formatting import MIB
 from labkit.clusters import resource_limits
 from labkit.clusters.cluster import Cluster
@@ -91,7 +92,7 @@ def check_connection_counts(p: ReadLoadParameters, arms: Mapping[Arm, ServingNod
             if count > peak.get(node.name, (0,))[0]:
                 peak[node.name] = count, arm, node
     for count, arm, node in peak.values():
-        prefix = f"connections: {requested} means {count} to {node.name} in {arm}"
+        prefix = f"connections: {requested} means {count} to {node.name} in {shorten_arm_name(arm)}"
         if count <= (limit := query_connection_limit(node, provider)):
             continue
         if PROVIDER_DECLARATIONS[provider].owns_servers:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 
+from labkit._internal.names import shorten_arm_name
 from labkit._internal.number_formatting import format_quantity
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
@@ -89,7 +90,7 @@ def _describe_block(block: LiveBlock) -> str:
     change = "nothing changed" if cell.intervention == "nothing" else cell.intervention
     phase = ": ".join(filter(None, (cell.phase, change)))
     round_ = f"round {cell.round + 1} ({phase})" if phase else f"round {cell.round + 1}"
-    return f"{cell.workload} · {round_} · {cell.arm} · {_describe_arrivals(block.arrivals)}"
+    return f"{cell.workload} · {round_} · {shorten_arm_name(cell.arm)} · {_describe_arrivals(block.arrivals)}"
 
 
 def _describe_arrivals(arrivals: Arrivals) -> str:
@@ -219,7 +220,7 @@ def _render_bar_chart(blocks: Sequence[LoadBlock], colours: Mapping[str, str], s
     for index, (block, rate) in enumerate(zip(blocks, rates, strict=True)):
         bar_height = scale.height(rate) * _HEIGHT
         geometry = f'x="{_LEFT + index * width:.1f}" y="{_TOP + _HEIGHT - bar_height:.1f}" width="{0.8 * width:.1f}"'
-        tooltip = f"<title>{escape(block.workload)}, {escape(block.arm)}: {rate:,.0f}/s</title>"
+        tooltip = f"<title>{escape(block.workload)}, {escape(shorten_arm_name(block.arm))}: {rate:,.0f}/s</title>"
         body += f'<rect {geometry} height="{bar_height:.1f}" fill="{colours[block.arm]}">{tooltip}</rect>'
     arms, y = list(dict.fromkeys(block.arm for block in blocks)), _TOP + _HEIGHT
     for first in range(0, len(arms), 2):  # only two arm names fit on a line
@@ -255,7 +256,8 @@ def _render_heading(title: str, status: str) -> str:
 
 
 def _render_legend(arms: Sequence[str], colours: Mapping[str, str], y: int = 34) -> str:
-    spans = "".join(f'<tspan fill="{colours[arm]}">━ {escape(arm)}  </tspan>' for arm in dict.fromkeys(arms))
+    labels = {arm: escape(shorten_arm_name(arm)) for arm in arms}
+    spans = "".join(f'<tspan fill="{colours[arm]}">━ {label}  </tspan>' for arm, label in labels.items())
     return f'<text x="8" y="{y}" xml:space="preserve">{spans}</text>'
 
 

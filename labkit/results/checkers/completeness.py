@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from labkit._internal.names import shorten_arm_name
 from labkit._internal.number_formatting import format_number, format_quantity
 from labkit.errors import RunUnreadable
 from labkit.results import layout
@@ -65,8 +66,8 @@ def _is_finished(block: Block) -> bool:
 def _describe_interrupted_blocks(run: Run) -> list[str]:
     """Describe the blocks that were interrupted but still have results."""
     return [
-        f"a block of {block.comparison_group_key} was cut short after {format_number(block.measured_s)} s, "
-        "and its figures cover that time"
+        f"a block of {shorten_arm_name(block.comparison_group_key)} was cut short after "
+        f"{format_number(block.measured_s)} s, and its figures cover that time"
         for block in run.blocks
         if isinstance(block, LoadBlock) and block.has_results and block.interrupted
     ]
@@ -75,7 +76,8 @@ def _describe_interrupted_blocks(run: Run) -> list[str]:
 def _describe_missing_blocks(run: Run, missing: Counter[str]) -> str:
     planned = run.record.planned or {}
     descriptions = [f"{cell} ({n} of {planned[cell]})" if planned[cell] > 1 else cell for cell, n in missing.items()]
+    named = map(shorten_arm_name, descriptions[:_MAX_NAMED])
     more = [f"{len(descriptions) - _MAX_NAMED} more"] if len(descriptions) > _MAX_NAMED else []
     blocks = format_quantity(sum(planned.values()), "planned block")
     verb = "is" if missing.total() == 1 else "are"
-    return f"{missing.total()} of {blocks} {verb} missing: {'; '.join([*descriptions[:_MAX_NAMED], *more])}"
+    return f"{missing.total()} of {blocks} {verb} missing: {'; '.join([*named, *more])}"

@@ -270,7 +270,7 @@ def test_wrong_responses_errors_and_interruption_make_a_run_invalid(make_run: Ma
     problems = "\n".join(frames.validity(run))
     assert re.search("not finish.*interrupted", problems)
     assert "get-user, primary-only: 2 responses were wrong" in problems
-    assert "search-users, replicas-round-robin: 5" in problems
+    assert "search-users, replicas: 5" in problems
     assert len(frames.validity(run)) == 3
 
 

@@ -76,7 +76,7 @@ def lines(picture: ElementTree.Element) -> list[list[tuple[float, float]]]:
 )
 def test_title_names_workload_round_arm_and_load(when: Arrivals, words: str) -> None:
     picture = Load().block([second(500, 2.0)] * 3, when, arm="replicas-round-robin", round=2)
-    assert f"get-user · round 3 · replicas-round-robin · {words}" in texts(picture)
+    assert f"get-user · round 3 · replicas · {words}" in texts(picture)
     assert "500/s, p99 1.99 ms, 0 errors" in texts(picture)
 
 
@@ -98,7 +98,7 @@ def test_time_axis_starts_with_the_load_and_rounds_do_not_overlap() -> None:
     assert shown[-7:-1] == ["0", "5", "10", "15", "20", "25"]
     first, second_, third = lines(picture)[:3]
     assert first[-1][0] < second_[0][0] < second_[-1][0] < third[0][0]
-    assert {text.strip() for text in shown if "━" in text} == {"━ primary-only  ━ replicas-round-robin"}
+    assert {text.strip() for text in shown if "━" in text} == {"━ primary-only  ━ replicas"}
 
 
 def test_latency_axis_keeps_a_hundredfold_change_readable() -> None:

@@ -280,7 +280,7 @@ def test_missing_measurement_blocks_are_counted_per_workload_and_arm(tmp_path: P
     assert missing.startswith("3 of 7 ")
     assert missing.partition(": ")[2].split("; ") == [
         "get-user, primary-only (1 of 3)",
-        "get-user, replicas-round-robin (1 of 3)",
+        "get-user, replicas (1 of 3)",
         "search-users, primary-only",
     ]
     assert frames.headline(run)["requests"].sum() > 0

@@ -160,7 +160,7 @@ def test_legacy_and_current_runs_differ_in_effective_connections(
     before, now = (make_run(pools_to_each_node=pools, rounds=1, workloads=("get-user",)) for pools in (True, False))
     assert before.parameters["connections"] == now.parameters["connections"]
     (row,) = compare.parameters([before], [now]).to_dict("records")
-    assert row == {"parameter": "connections of replicas-round-robin", "A": 8, "B": 4}
+    assert row == {"parameter": "connections of replicas", "A": 8, "B": 4}
     assert compare.parameters([now], [now]).empty
 
 
