@@ -27,7 +27,7 @@ from labkit.kit.measuring.live_display import validate_live
 from labkit.kit.parameters import notebook_parameters
 from labkit.kit.parameters.base import AUTO, param, param_with_new_default
 from labkit.kit.parameters.load_parameters import (
-    POLICY,
+    LOAD_TEST_POLICY,
     WorkloadOrScriptParameters,
     find_process_count_problems,
 )
@@ -100,7 +100,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
     vus: int = param_with_new_default(OfferedLoadParameters, "vus", 10)
     duration_s: float = param(10.0, "measured seconds on each target", low=0.5, high=86_400, shapes_load=False)
     rounds: int = param_with_new_default(OfferedLoadParameters, "rounds", 1)
-    policy: Policy = POLICY
+    policy: Policy = LOAD_TEST_POLICY
     repeat_disturbed: int = param_with_new_default(OfferedLoadParameters, "repeat_disturbed", 0)
     rows_per_tx: int = param(1, "rows that one transaction of the workload insert writes", low=1, high=10_000)
     payload_bytes: int = param(64, "bytes of text in each inserted row", low=0, high=1_000_000)

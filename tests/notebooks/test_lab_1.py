@@ -60,7 +60,8 @@ def test_lab_1_moves_the_load_to_the_replicas(request, execution, provider):
     assert "found nobody" not in finding
     assert "load average" in finding
     assert "a name that exists | 1 |" in conditions
-    assert not re.search(r"least-in-flight|original report", finding + evidence)
+    assert "| least-in-flight |" in conditions
+    assert not re.search(r"round-robin|least-in-flight|original report", finding + evidence)
     assert re.search(r"(?s)users_pkey.*1 row: [\da-f-]{36} \| .*users_names.*\d rows?: [\da-f-]{36} \| ", evidence)
     assert re.search(r"(?m)^host .*labkit_replication samehost scram-sha-256$", evidence)
     for workload in ("get-user", "search-users"):

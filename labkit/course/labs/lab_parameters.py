@@ -181,7 +181,7 @@ class ReadReplicasLab(LabParameters):
     vus: int = _load_option("vus", 1000, low=1)
     connections: int = _load_option("connections", 32)
     processes: Any = param(AUTO, "number of load generators")  # a number or "auto"; `find_conflicts` checks it
-    policy: Policy = "round-robin"
+    policy: Policy = "least-in-flight"
     hit_ratio: float = _load_option("hit_ratio", 1)
     duration_s: float = _load_option("duration_s", 8)
     turns_s: float = _load_option("duration_s", 3)

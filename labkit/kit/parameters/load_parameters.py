@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Self
 from pydantic import Field
 
 from labkit._internal import paths
-from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
+from labkit._internal.names import GET_USER, SEARCH_USERS, Policy, shorten_arm_name
 from labkit._internal.number_formatting import format_quantity
 from labkit.clusters.providers import config_files
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
@@ -52,6 +52,9 @@ PROCESSES = param(
     1, "number of load generator processes that share the load; auto: one for every four cores", low=1, high=256
 )
 POLICY = param("round-robin", "how requests are balanced among an arm's nodes", used_by="several nodes")
+"""The ready-made experiments repeat the original report, which used round-robin."""
+LOAD_TEST_POLICY = param("least-in-flight", POLICY.description, used_by="several nodes", unrecorded="round-robin")
+"""Round-robin lets the nodes' queues drift apart, which raises p99 on several nodes but not on one."""
 REPEAT_DISTURBED = param(
     2,
     "maximum number of rounds per load that are repeated because other programs disturbed them",
@@ -343,7 +346,7 @@ def find_connection_count_problems(
     needed, arm = max(shortages, key=lambda shortage: shortage[0])
     requirement = "one to each node" if generators == 1 else f"one to each node for each of {generators} processes"
     minimum = math.ceil(needed * requested / per_arm[arm][0])
-    return [f"connections: {requested} do not give {arm} {requirement}; use at least {minimum}"]
+    return [f"connections: {requested} do not give {shorten_arm_name(arm)} {requirement}; use at least {minimum}"]
 
 
 def find_process_count_problems(processes: int, **shared: int) -> list[str]:

@@ -44,7 +44,7 @@ NODES, CONNECTIONS = "nodes that serve reads", "connections"
 CLOSED_LOOP, OPEN_LOOP = "closed loop", "open, constant rate"
 SELF_COMPARISON = ("A", "A again")  # the arm names of the A/A test, which compares a server with itself
 ACCESS_PATH_LABEL, POLICY, ROUTE = "way to them", "policy", "route"
-ROUND_ROBIN: Policy = "round-robin"  # the default balancing policy; also the routing experiment's baseline arm
+ROUND_ROBIN: Policy = "round-robin"  # the policy of a block that records none; the routing experiment's baseline arm
 _RELATIVE_TOLERANCE = 0.01  # loads within 1 % count as equal, because a ramped load's mean users and rate vary
 
 

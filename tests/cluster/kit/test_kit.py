@@ -9,6 +9,7 @@ import time
 import matplotlib.pyplot as plt
 import numpy as np
 import pytest
+from bs4 import BeautifulSoup
 from fixtures.command_line import LABKIT
 from jupyter_client.manager import start_new_kernel
 
@@ -104,6 +105,17 @@ def test_read_workload_without_data_explains_how_to_seed(own_cluster):
     run = labkit.load_test(own_cluster, "search-users", on="replicas", hit_ratio=1, rate=100, connections=4, **BRIEF)
     assert run.passed, run.problem
     assert run.resources().groupby("node").role.last().tolist() == ["down", "replica", "replica"]
+    assert (run.parameters["policy"], run.blocks[0].policy) == ("least-in-flight", "least-in-flight")
+
+
+@pytest.mark.parametrize("vus", [1, 2])
+def test_default_policy_uses_both_replicas_and_queues_at_neither_while_the_other_is_idle(cluster, tmp_path, vus):
+    run = labkit.load_test(cluster, "SELECT pg_sleep(random() / 100)", on="replicas", vus=vus, connections=2, **BRIEF)
+    requests = run.tables.read_table("ops")
+    assert set(requests["node"]) == {"pg2", "pg3"}
+    assert not requests["wait_ns"].any()
+    page = BeautifulSoup(run.report(tmp_path / "report.html").read_text(encoding="utf-8"), "html.parser")
+    assert "round-robin" not in page.text
 
 
 def test_fixed_rate_load_test_compares_two_target_servers_by_p99_latency(cluster, tmp_path):

@@ -47,7 +47,7 @@ def test_script_reads_from_both_replicas_and_samples_their_lag_during_writes(clu
 
 def test_killed_replica_is_recorded_as_down_while_the_other_serves(cluster):
     victim, survivor = cluster.replicas()
-    with labkit.background_load(cluster, "get-user", on="replicas", vus=50, think_s=0.2) as reads:
+    with labkit.background_load(cluster, "get-user", on="replicas", policy="round-robin", vus=50, think_s=0.2) as reads:
 
         def has_failed_probe():
             return (victim.name, "server") in {(event.node, event.probe) for event in reads.run._events_of(ProbeFailed)}

@@ -92,6 +92,19 @@ def test_duration_seed_and_unused_options_are_no_difference(measure, options):
     assert not compare.list_differences_among_repetitions(runs)
 
 
+def test_load_test_that_recorded_no_policy_was_round_robin(measure):
+    def measure_load_test(**options):
+        run = as_if_asked(measure(arm=ARMS[1]), "load-test", **options)
+        if not options:
+            run.record.parameters.pop("policy", None)
+        return run
+
+    old = measure_load_test()
+    assert len(read_rates({"both": [old, measure_load_test(policy="round-robin")]})) == 1
+    rates = read_rates({"both": [old, measure_load_test(policy="least-in-flight")]})
+    assert set(rates["policy"]) == {"round-robin", "least-in-flight"}
+
+
 def test_baseline_that_does_not_use_an_option_is_compared_with_each_of_its_values(measure):
     policies = ["round-robin", "random"]
     rows = labkit.compare(measure(), [measure(arm=ARMS[1], policy=policy) for policy in policies])

@@ -72,12 +72,12 @@ def test_invalid_value_error_names_the_parameter(name: str | int, value: object)
         ({"vus": 3, "processes": 4}, ["cannot share vus: 3; use at most 3"]),
         (
             {"connections": 2, "processes": 4},
-            ["connections: 2 do not give replicas-round-robin one to each node for each of 4 processes", "at least 8"],
+            ["connections: 2 do not give replicas one to each node for each of 4 processes", "at least 8"],
         ),
-        ({"connections": 1}, ["connections: 1 do not give replicas-round-robin one to each node; use at least 2"]),
+        ({"connections": 1}, ["connections: 1 do not give replicas one to each node; use at least 2"]),
         (
             {"connections": 2, "replicas": 3, "rounds": 99, "duration_s": 9, "arms": "primary-only,nowhere"},
-            ["'nowhere' is not among", "connections: 2 do not give replicas-round-robin one", "too short"],
+            ["'nowhere' is not among", "connections: 2 do not give replicas one", "too short"],
         ),
         (
             {"replicas": 1, "arms": "primary-only,primary-only-more-connections"},
