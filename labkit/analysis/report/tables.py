@@ -391,6 +391,13 @@ def _describe_backends(run: Run) -> dict[str, str]:
     return {f"backend of {arm}": f"{each.name} at {each.url}" if each.name else each.url for arm, each in backends}
 
 
+def _describe_parameters(run: Run) -> dict[str, object]:
+    parameters: dict[str, object] = {name: value for name, value in run.parameters.items() if name != "run_id"}
+    if "on" in parameters:
+        parameters["on"] = shorten_arm_name(str(parameters["on"]))
+    return parameters
+
+
 def _collect_run_conditions(run: Run) -> dict[str, str]:
     record = run.record
     host, git, version = record.host, record.git, record.versions.get("labkit")
@@ -413,9 +420,7 @@ def _collect_run_conditions(run: Run) -> dict[str, str]:
             f"of Docker's virtual machine ({format_quantity(host.engine_cores, 'core')}, {host.engine_os}); "
             "labkit and its load generator ran outside it, so their CPU use is additional"
         )
-    facts |= {name: value for name, value in run.parameters.items() if name != "run_id"}
-    if "on" in facts:
-        facts["on"] = shorten_arm_name(str(facts["on"]))
+    facts |= _describe_parameters(run)
     # A parameter may have the name of a setting, and keeps its row.
     facts |= {name: value for name, value in server_settings.describe_settings(run).items() if name not in facts}
     return {name: UNKNOWN if value is None else str(value) for name, value in facts.items()}
