@@ -224,13 +224,7 @@ class ServerStatisticsProbe(Probe):
         sampled_s = time.monotonic()
         *columns, timeline, is_streaming, sessions = row
         clients, *counts, settings, replay_lsn, senders, restart_lsns, flushed_lsn, written_lsn = columns
-        readings: list[Reading] = [
-            (self.node, f"connections_{state}", float(count)) for state, count in zip(_STATES, counts, strict=True)
-        ]
-        # `connections_other` counts backends that are starting, in a fast-path call, or have track_activities off.
-        readings.append((self.node, "connections_other", float(clients - sum(counts))))
-        if sessions is not None:
-            readings.append((self.node, "sessions_total", sessions))
+        readings = self._list_connection_readings(clients, counts, sessions)
         if self._wal_bytes is not None:
             readings.append((self.node, "pg_wal_bytes", self._wal_bytes))
         if self._needs_io_statistics:
@@ -249,6 +243,17 @@ class ServerStatisticsProbe(Probe):
             return readings + await self._read_staleness(is_streaming=bool(is_streaming))
         sample = PrimarySample(sampled_s, written_lsn, flushed_lsn, int(timeline, 16), replay_lsn)
         return readings + self._lags.record_primary(self.node, sample, state, [n.name for n in self._list_members()])
+
+    def _list_connection_readings(self, clients: int, counts: list[int], sessions: float | None) -> list[Reading]:
+        """List the open connections by state, and pg_stat_database.sessions if the server has that counter."""
+        readings: list[Reading] = [
+            (self.node, f"connections_{state}", float(count)) for state, count in zip(_STATES, counts, strict=True)
+        ]
+        # `connections_other` counts backends that are starting, in a fast-path call, or have track_activities off.
+        readings.append((self.node, "connections_other", float(clients - sum(counts))))
+        if sessions is not None:
+            readings.append((self.node, "sessions_total", sessions))
+        return readings
 
     async def ping(self) -> bool:
         """Return whether the server runs a query on a new connection, or refuses that for lack of a slot.
