@@ -272,13 +272,14 @@ METRICS = (
     _server(
         "node_load",
         "node load",
-        "Load of each node",
+        "Load average of each node",
         "tasks",
         "node_load",
         _NODE_LOAD_HINT,
         providers=_OWN,
         why_absent="the run has no values; releases up to 0.7 did not sample the load of a node",
-        table_row=TableRow(name="load", near_zero=0.2),
+        label="load average",
+        table_row=TableRow(name="load average", near_zero=0.2),
     ),
     MetricDefinition(
         "load average",
@@ -409,7 +410,7 @@ OVERVIEW_METRICS = (
     _overview("data_written", "Disk writes"),
     _overview("received", "Network received"),
     _overview("sent", "Network sent"),
-    _overview("node_load", "Load of each node", _NODE_LOAD_HINT),
+    _overview("node_load", "Load average of each node", _NODE_LOAD_HINT),
     replace(_overview("load_average", "Load average", _LOAD_AVERAGE_HINT), columns=("load1",), lines=_LOAD_LINES[:1]),
 )
 """The metrics that a report shows by default. The others are in its section "Details".

@@ -39,9 +39,7 @@ from labkit.results.store import Run
 _NOT_MEASURED = "not measured"
 _SMALLEST_SHOWN = 0.01
 _DEFINITIONS = {metric.wide: metric for metric in METRICS if metric.wide}
-_LOAD_NOTE = (
-    "Load (node load) is a server's own load average: the mean number of its tasks running or waiting for a core."
-)
+_LOAD_NOTE = "A server's load average is the mean number of its own tasks running or waiting for a core."
 _MEMORY_NOTE = "Memory is less than in `docker stats`, which also counts the active page cache and kernel memory."
 
 

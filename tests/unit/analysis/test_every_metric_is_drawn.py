@@ -71,7 +71,7 @@ def check_renderers(run, idle=()):
             else:
                 assert any(metric.title in note and "0 throughout" in note for note in tabs.footnotes), metric.key
         views = {view.title.split(",")[0]: view for view in build_overview_chart(run).views[workload].metrics}
-        omitted = {"errors", "load_average"} if "Load of each node" in views else {"errors"}
+        omitted = {"errors", "load_average"} if "Load average of each node" in views else {"errors"}
         for metric, lines in list_sampled(m for m in OVERVIEW_METRICS if m.key not in omitted):
             drawn = list_html_lines(views[metric.title], workload) if metric.title in views else set()
             assert drawn == lines - {*idle, *LOCAL_PROCESSES}, metric.key

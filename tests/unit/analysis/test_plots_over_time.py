@@ -89,7 +89,7 @@ def test_main_charts_show_the_errors_and_a_kill_right_after_other_operations(mak
     assert chart.html().count("mark moment") == len(operations) * len(chart.metrics)
 
 
-@pytest.mark.parametrize(("load", "label"), [(5.5, "node load\ntasks"), (None, "host load\ntasks")])
+@pytest.mark.parametrize(("load", "label"), [(5.5, "load average\ntasks"), (None, "host load\ntasks")])
 def test_the_hosts_load_is_a_default_only_if_no_nodes_load_was_measured(make_run, load, label):
     run = make_run(rounds=1, **ONE_LOAD)
     if load:
@@ -102,7 +102,7 @@ def test_the_hosts_load_is_a_default_only_if_no_nodes_load_was_measured(make_run
     assert np.nanmean(rows[0].lines[0].get_ydata()) == pytest.approx(load or 1.5)
     (chart,) = build_overview_chart(run).views.values()
     titles = [metric.title for metric in chart.metrics if metric.title.startswith("Load")]
-    assert titles == ["Load of each node, tasks" if load else "Load average, tasks"]
+    assert titles == ["Load average of each node, tasks" if load else "Load average, tasks"]
 
 
 def test_by_users_draws_the_rows_of_the_table_and_circles_errors(make_run):

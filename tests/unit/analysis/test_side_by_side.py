@@ -55,7 +55,7 @@ def test_table_shows_known_usage_with_the_primary_first_and_explains_what_is_mis
     assert list(table.index.unique(1)) == ["requests", "db-2 (primary)", "db-1 (replica)", "backend (container)"]
     rows = {(node.split()[0], metric): cells for (_, node, metric), *cells in table.itertuples()}
     assert rows["db-2", "CPU, % of a core"] == ["99", "33", "−67 %"]
-    assert rows["db-2", "load, tasks"] == ["8", "< 0.01", "−100 %"]
+    assert rows["db-2", "load average, tasks"] == ["8", "< 0.01", "−100 %"]
     assert rows["db-2", "memory, MiB"] == ["140", "98", "−30 %"]
     assert rows["db-1", "CPU, % of a core"] == ["1", "67", "–"]
     assert rows["db-2", "disk read, MiB/s"] == ["not measured", "not measured", "–"]
