@@ -81,7 +81,7 @@ def join_chapters(chapters: Sequence[Chapter]) -> str:
             parts.append(f"# {escape_markdown(label)}\n")
         parts.append(chapter.markdown)
         defects = f" (**{' and '.join(chapter.defects)}**)" if chapter.defects else ""
-        lines = [f"[{escape_markdown(label)}](#{anchor}){defects}", _extract_first_sentence(chapter.finding)]
+        lines = [f"[{escape_markdown(label)}](#{anchor}){defects}", _extract_answer(chapter.finding)]
         links.append(f"- {'<br>'.join(filter(None, lines))}\n")
     return "\n".join([*_build_title(chapters), "".join(links), *parts])
 
@@ -97,19 +97,23 @@ def _build_title(chapters: Sequence[Chapter]) -> list[str]:
     return [f"# {title}\n"]
 
 
-def _extract_first_sentence(finding: str) -> str:
-    """Return the first sentence of a finding's Markdown, on one line; "" if it has no paragraph or list."""
+def _extract_answer(finding: str) -> str:
+    """Return a finding's first paragraph if all of it is bold, and otherwise its first sentence, on one line.
+
+    Return "" if the finding's Markdown has no paragraph or list.
+    """
     paragraph = next((block for block in parse_markdown(finding)(["p", "li"]) if block.get_text().strip()), None)
     if paragraph is None:
         return ""
     for line_break in paragraph("br"):
         line_break.replace_with(" ")
+    is_bold = paragraph.strong is not None and paragraph.strong.get_text().strip() == paragraph.get_text().strip()
     sentence = ""
     for text in paragraph.strings:
         if text.parent.name in ("code", "b"):  # <b> holds a label, such as lab 4's "Reads."
             sentence += f"<{text.parent.name}>{html.escape(text)}</{text.parent.name}>"
             continue
-        end = _find_sentence_end(text)
+        end = None if is_bold else _find_sentence_end(text)
         sentence += html.escape(text[:end])
         if end:
             break

@@ -76,13 +76,14 @@ def test_links_tell_notebooks_apart_and_lead_to_their_findings(output):
 
 
 @each_text_format
-def test_each_link_is_followed_by_the_first_sentence_of_its_finding(output):
+def test_each_link_is_followed_by_the_bold_answer_or_first_sentence_of_its_finding(output):
     def show(finding):
         return new_code_cell("", outputs=[new_output("display_data", finding.data)])
 
     findings = {
         "With a. B, 0.5\xa0% < *1*.": show(build_finding(["With `a. B`, 0.5 % < *1*.", "pg1 died."], {})),
         "Reads. They rose.": show(build_finding_list({"Reads": "They rose. CPU fell.", "Limit": "None."}, {})),
+        "They moved. 3 were lost.": show(build_finding_list({"Limit": "None."}, {}, "They moved. 3 were lost.")),
         "Вышло 5 тыс. строк!": new_markdown_cell("## Итог\n\nВышло **5** тыс.\nстрок! Далее."),
         "With password=•••••••• it ran.": new_markdown_cell("With password=Wint3rKey77 it ran."),
         "": new_markdown_cell("| Only a table. |\n|---|"),
