@@ -139,8 +139,11 @@ def test_document_describes_the_set_up_without_a_password(homework):
 @pytest.mark.parametrize(
     "executions",
     [
-        pytest.param(("homework_lab_1", "homework_lab_2"), marks=[pytest.mark.before_release, shares_homework]),
-        pytest.param(("lab_1_in_docker", "asynchronous_lab_2"), marks=[needs("docker"), shares_variants]),
+        pytest.param(("homework_lab_1", "homework_lab_2"), marks=shares_homework),
+        pytest.param(
+            ("lab_1_in_docker", "asynchronous_lab_2"),
+            marks=[needs("docker"), pytest.mark.before_release, shares_variants],
+        ),
     ],
     ids=["homework", "variants"],
 )

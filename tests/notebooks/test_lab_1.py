@@ -35,7 +35,7 @@ TINY = {"users": 2000, "vus": 4, "connections": 4, "duration_s": 1}
     ("execution", "provider"),
     [
         pytest.param("homework_lab_1", "embedded", marks=shares_homework),
-        pytest.param("lab_1_in_docker", "docker", marks=[needs("docker"), shares_variants]),
+        pytest.param("lab_1_in_docker", "docker", marks=[needs("docker"), pytest.mark.before_release, shares_variants]),
     ],
     ids=["embedded", "docker"],
 )
@@ -56,7 +56,8 @@ def test_lab_1_moves_the_load_to_the_replicas(request, execution, provider):
     finding, conditions, evidence = split_report(check_hand_in(folder / "out.ipynb", figures - 1))
     assert all(fact in conditions for fact in ("| 5,000 |", "| 20 |", provider, "PostgreSQL 1", labkit.__version__))
     assert not re.search(r"\btargets?\b|one user|_lsn", conditions + evidence)
-    assert all(words in finding for words in ("reads moved", "<b>Latency.</b>"))
+    assert re.search("took the reads off|reads moved", finding)
+    assert "<b>Latency.</b>" in finding
     assert "found nobody" not in finding
     assert "load average" in finding
     assert "a name that exists | 1 |" in conditions
@@ -85,7 +86,7 @@ def test_make_writes_the_page_of_lab_1_with_every_metric(tmp_path):
     finally:
         remove_cluster(1, "embedded")
     page = render_hand_in(tmp_path / "build/lab1.html")
-    assert "reads moved" in page.text
+    assert re.search("took the reads off|reads moved", page.strong.text)
     assert " ".join(page.strong.text.split()) in " ".join(output.split())
     (charts,) = (image["alt"] for image in page("img") if "over time" in image["alt"])
     metrics = ["throughput", "latency", "cpu", "memory", *(["disk", "node_load"] if sys.platform == "linux" else [])]
@@ -167,7 +168,7 @@ def test_hand_in_follows_ordinary_edits_of_lab_1(tmp_path):
         assert all(text in evidence for text in (SLOW_SEARCH, "SELECT city FROM users", "users_pkey"))
         assert "LIKE" not in evidence
         assert all(f"\n| {name} | primary only |" in evidence for name in (*rates, "city with quota"))
-        assert re.search(r"With [\d.]+ cores per server,.* city (reads|throughput)", finding)
+        assert re.search(r"At [\d.]+ cores for each server, (the throughput of )?city ", finding)
         assert not re.search(r"\bscript, (replicas|one user)", finding + evidence)
         assert re.search("my own load.*division by zero", evidence)
 
@@ -195,7 +196,7 @@ def test_slow_first_query_gets_few_users_and_rounds_with_a_quota(tmp_path):
             lab.notebook.cells.remove(lab.find(code))
         lab.run_range()
         finding, evidence = export(lab, tmp_path)
-        assert "0.25 cores per server" in finding
+        assert "0.25 cores for each server" in finding
         assert "4 connections, for 8 virtual users" in evidence
         assert "duration_s" not in evidence
         lab.add("assert [block.vus for block in limited.blocks] == [8] * 6, limited.blocks")

@@ -132,13 +132,12 @@ assert [run.id for run in (*stored[0]["after"], *stored[1].values(), *stored[2].
     assert re.search("[Tt]he limit (was|is)", finding)
     subjects = re.findall(r"(?m)^- <b>([\w ]+)\.</b>", finding)
     assert sorted({*subjects} - {"Disturbed"}) == [
-        *("CPU quota", "Comparison", "Latency", "Limit", "Lost rows", "Primary", "Throughput")
+        *("Comparison", "Latency", "Limit", "Primary", "Throughput", "With a CPU quota", "Without a replica")
     ]
-    assert (
-        "lost acknowledged rows with asynchronous replication, and none with" in render_on_github(finding).strong.text
-    )
+    losses = r"lost [1-9][\d,]* of [\d,]+ acknowledged rows with asynchronous replication, and 0 of [\d,]+ with ANY 1"
+    assert re.search(losses, render_on_github(finding).strong.text)
     assert "POST /user/register" in conditions
-    assert "With a quota of" in finding
+    assert "cores for each server" in finding
     assert f" users, after {format_number(with_quota['value'].iloc[1])}" in finding  # the chart
     assert re.search(r"\| get-user \| 0 \| (100|9\d) \|", evidence)  # the replicas' share of the table scans
     assert evidence.count("This failover was then undone") == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
+from collections.abc import Sequence
 
 from labkit._internal.names import API
 from labkit._internal.number_formatting import (
@@ -22,7 +23,7 @@ from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.utilisation_and_validity import omit_response_body
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import caveats, latency_changes, measures, paired_changes, read_load_summary
-from labkit.results.schema import SQLSTATE_DROPPED
+from labkit.results.schema import SQLSTATE_DROPPED, ArmComparison
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
 
@@ -130,14 +131,9 @@ def _summarize_target_comparison(run: Run) -> Answer:
     pairs = compare.comparisons(run)
     # At a fixed rate the throughput equals the offered load, so compare the latency instead.
     metric, noun = ("p99_ms", "p99 latency") if frames.is_open(run) else ("requests_per_s", "throughput")
-    rows, results = dict[str, list[KeyFigure]](), []
-    for pair in pairs:
-        by_metric = paired_changes.build_throughput_and_latency_rows(run, pair.arm, pair.against)
-        for name, metric_rows in by_metric.items():
-            label = {"label": arm_label(pair.arm)} if len(pairs) > 1 else {}
-            rows.setdefault(name, []).extend(row.with_changes(**label) for row in metric_rows)
-        for row in by_metric[metric]:
-            results.append(f"{arm_label(pair.arm)} against {arm_label(pair.against)}: {_describe_change(row, noun)}")
+    rows, main_rows = _collect_rows(run, pairs, metric)
+    results = [f"{arms}: {_describe_change(row, noun)}" for arms, row in main_rows]
+    verdicts = [f"{arms}: {_state_verdict(row, noun)}" for arms, row in main_rows]
     says, *adds = [f"{capitalize_first(result)}." for result in results] or ["Nothing was compared."]
     latency = [latency_changes.describe_latency_changes(run, pair.arm, pair.against) for pair in pairs]
     adds += [texts[0] for texts in latency if texts]
@@ -145,7 +141,7 @@ def _summarize_target_comparison(run: Run) -> Answer:
         question=f"Do the targets differ in the {noun} of {run.parameters['workload']}?",
         says=says,
         adds=" ".join(filter(None, (*adds, _describe_operations(run, pairs[0].arm)))),
-        short=results[0] if results else "nothing compared",
+        short=next(iter(verdicts), "nothing compared"),
         setup=read_load_summary.describe_load(run),
         rows=tuple(itertools.chain(rows.pop(metric, ()), *rows.values())),
         sides=(arm_label(pairs[0].against), arm_label(pairs[0].arm) if len(pairs) == 1 else "other"),
@@ -157,8 +153,36 @@ def _summarize_target_comparison(run: Run) -> Answer:
     )
 
 
+def _collect_rows(
+    run: Run, pairs: Sequence[ArmComparison], main_metric: str
+) -> tuple[dict[str, list[KeyFigure]], list[tuple[str, KeyFigure]]]:
+    """Return all pairs' summary rows by metric, and each row of `main_metric` with the names of its two arms."""
+    rows, main_rows = dict[str, list[KeyFigure]](), list[tuple[str, KeyFigure]]()
+    for pair in pairs:
+        by_metric = paired_changes.build_throughput_and_latency_rows(run, pair.arm, pair.against)
+        label = {"label": arm_label(pair.arm)} if len(pairs) > 1 else {}
+        for name, metric_rows in by_metric.items():
+            rows.setdefault(name, []).extend(row.with_changes(**label) for row in metric_rows)
+        arms = f"{arm_label(pair.arm)} against {arm_label(pair.against)}"
+        main_rows += [(arms, row) for row in by_metric[main_metric]]
+    return rows, main_rows
+
+
 def _describe_change(row: KeyFigure, noun: str) -> str:
     if row.low is None:
+        unit = "per second" if row.better == "more" else "ms"
+        span = f"from {format_number(row.before)} to {format_number(row.value)} {unit}"
+        return f"{noun} went {span}, which may be noise, because there is no confidence interval"
+    return f"{noun} {paired_changes.choose_verb_for_change(row)} ({_format_change(row)})"
+
+
+def _state_verdict(row: KeyFigure, noun: str) -> str:
+    """Word a change for `answer.short`, which distinguishes the two verdicts on a change that is not significant."""
+    if row.low is None:
         return f"inconclusive, as there is no confidence interval for the {noun}"
-    size = f"{format_relative_change(row.change)}, 95 % CI {format_row_interval(row)}"
-    return f"{noun} {paired_changes.choose_verb_for_change(row)} ({size})"
+    verbs = {"about the same": "was about the same", "inconclusive": "gave an inconclusive result"}
+    return f"{noun} {verbs.get(row.verdict, paired_changes.choose_verb_for_change(row))} ({_format_change(row)})"
+
+
+def _format_change(row: KeyFigure) -> str:
+    return f"{format_relative_change(row.change)}, 95 % CI {format_row_interval(row)}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal, get_args
+from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -28,7 +28,7 @@ from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.change import Change
 from labkit.analysis.summaries import measures
-from labkit.results.schema.answer import MAX_SHORT_LENGTH, Answer, BetterDirection, ChangeVerdict, KeyFigure
+from labkit.results.schema.answer import MAX_SHORT_LENGTH, Answer, BetterDirection, KeyFigure
 from labkit.results.store import Run
 
 MAX_SUMMARY_ROWS = 6
@@ -135,24 +135,14 @@ def build_throughput_and_latency_rows(run: Run, arm: str, against: str) -> dict[
 
 
 def choose_verb_for_change(row: KeyFigure) -> str:
-    """Word a row's verdict as a predicate, such as "rose" or "was slightly lower". Sentences use no other words."""
-    verbs = {"higher": "rose", "lower": "fell", "inconclusive": "gave an inconclusive result"}
-    return verbs.get(row.verdict, f"was {row.verdict}")
-
-
-def describe_changes_by_verdict(rows: Sequence[KeyFigure], *, is_named: bool) -> str:
-    """Return a predicate such as "rose for get-user (+40 %) and fell for search-users (−12 %)"."""
-    parts = []
-    for verdict in get_args(ChangeVerdict):
-        if group := [row for row in rows if row.verdict == verdict]:
-            changes = " and ".join(filter(None, (_format_change(row, is_named=is_named) for row in group)))
-            parts.append(f"{choose_verb_for_change(group[0])} {changes}".strip())
-    return " and ".join(parts)
-
-
-def _format_change(row: KeyFigure, *, is_named: bool) -> str:
-    name = f"for {get_subject(row)}" if is_named else ""
-    return name if row.change is None else f"{name} ({format_relative_change(row.change)})".strip()
+    """Word the verdict of a row that has a confidence interval, as in "rose" or "was slightly lower"."""
+    verbs = {
+        "higher": "rose",
+        "lower": "fell",
+        "slightly higher": "was slightly higher",
+        "slightly lower": "was slightly lower",
+    }
+    return verbs.get(row.verdict, "did not change significantly")
 
 
 def format_rate(row: KeyFigure) -> str:

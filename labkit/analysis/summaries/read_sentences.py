@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from labkit._internal.number_formatting import format_number, format_quantity, join_with_and
+from labkit._internal.number_formatting import format_abs_percent, format_number, format_relative_change, join_with_and
+from labkit.analysis.formatting import capitalize_first, format_row_interval
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.analysis.frames.saturation_rules import OTHER_PROGRAMS, Saturation
-from labkit.analysis.summaries import paired_changes
-from labkit.results.schema.answer import ChangeVerdict, KeyFigure
+from labkit.analysis.frames.saturation_rules import Saturation
+from labkit.analysis.summaries.paired_changes import choose_verb_for_change, get_subject
+from labkit.results.schema.answer import KeyFigure
 from labkit.results.store import Run
 
+NOISE_WITHOUT_INTERVAL = "Without a confidence interval, the difference may be noise."
+_MIN_RATIO_AS_FACTOR = 1.5  # A smaller gain reads better as a percentage.
 MIN_BUSY_PERCENT = 5.0
 """A primary that uses less of a core has too little load to show that it moved."""
 
@@ -32,71 +35,63 @@ def has_load_moved(before_percent: float, after_percent: float) -> bool:
 
 def format_cpu_span(before_percent: float, after_percent: float) -> str:
     before, after = (round(percent, 0 if percent >= 1 else 1) for percent in (before_percent, after_percent))
-    return f"from {format_number(before)} % to {format_number(after)} % of a core"
+    return f"from {format_number(before)} to {format_number(after)} % of a core"
 
 
-def describe_throughput(
-    run: Run, rows: Sequence[KeyFigure], limits: Mapping[str, Saturation], *, is_named: bool = False
-) -> list[str]:
-    """Return one or two sentences on whether throughput rose, with each workload's change and limit.
+def describe_changes(noun: str, rows: Sequence[KeyFigure], unit: str, *, is_named: bool) -> list[str]:
+    """Describe the changes of one measure, each with its confidence interval, or else with its two figures.
 
-    `is_named` names the workload even if it is the only one.
+    For example: "Throughput did not change significantly: −12 % (95 % CI −27 … +3) for get-user." `is_named` names the
+    workload even if it is the only one.
     """
-    if all(row.low is None for row in rows):
-        verb = paired_changes.choose_verb_for_change(rows[0])
-        return [f"With the replicas, throughput {verb}.", paired_changes.assess_gain(rows).detail]
-    verdicts = {row.verdict for row in rows}
-    details = paired_changes.describe_changes_by_verdict(rows, is_named=is_named or len(rows) > 1)
-    if "higher" in verdicts:
-        result = "The replicas raised throughput" if len(verdicts) == 1 else "The replicas raised throughput in part"
-        cause = "probably because each server has its own CPU quota" if _reached_quota(run, limits) else ""
-    elif "inconclusive" in verdicts:  # Such a change neither shows a gain nor rules one out, so it has no cause.
-        sentences = [f"With the replicas, throughput {details}."]
-        if any(limit.resource for limit in limits.values()):
-            sentences.append(describe_each_limit(limits))
-        return list(filter(None, sentences))
-    else:
-        result, cause = _describe_lack_of_gain(verdicts), _name_shared_limit(limits)
-    if cause:
-        return [f"{result}, {cause}: throughput {details}."]
-    return list(filter(None, [f"{result}: it {details}.", describe_each_limit(limits)]))
+    is_named = is_named or len(rows) > 1
+    subject = noun if noun == "p99" else capitalize_first(noun)
+    by_verb = group_by([row for row in rows if row.low is not None], choose_verb_for_change)
+    sentences = []
+    for verb, group in by_verb.items():
+        changes = [_format_change(row, names_interval=row is group[0]) for row in group]
+        if len(by_verb) == 1:
+            sentences.append(f"{subject} {verb}: {join_figures(changes, group, is_named=is_named)}.")
+        else:
+            sentences.append(f"For {join_with_and(map(get_subject, group))}, {noun} {verb}: {join_with_and(changes)}.")
+    if single := [row for row in rows if row.low is None]:
+        spans = [_format_span(row, unit) for row in single]
+        sentences.append(f"{subject} went {join_figures(spans, single, is_named=is_named)}.")
+    return sentences
 
 
-def _reached_quota(run: Run, limits: Mapping[str, Saturation]) -> bool:
-    """Return whether each node had a CPU quota, and the primary used it up with every workload."""
-    return bool(get_main_comparison_cpu_limit(run)) and {limit.kind for limit in limits.values()} == {"quota"}
+def _format_change(row: KeyFigure, *, names_interval: bool) -> str:
+    name = "95 % CI " if names_interval else ""
+    return f"{format_relative_change(row.change)} ({name}{format_row_interval(row)})"
 
 
-def _describe_lack_of_gain(verdicts: set[ChangeVerdict]) -> str:
-    if "slightly higher" in verdicts and verdicts & {"lower", "slightly lower"}:
-        return "The effect on throughput was mixed"
-    if "slightly higher" in verdicts:
-        return "The replicas raised throughput only slightly"
-    return "The replicas did not raise throughput"
+def _format_span(row: KeyFigure, unit: str) -> str:
+    return f"from {format_number(row.before)} to {format_number(row.value)} {unit}"
+
+
+def join_figures(figures: Sequence[str], rows: Sequence[KeyFigure], *, is_named: bool) -> str:
+    """List a figure for each row, as in "+4 % for get-user, and −9 % for search-users"."""
+    if is_named:
+        figures = [f"{figure} for {get_subject(row)}" for figure, row in zip(figures, rows, strict=True)]
+    *others, last = figures
+    return f"{', '.join(others)}, and {last}" if others else last
+
+
+def format_amount(row: KeyFigure) -> str:
+    """Format a change of throughput, as in "2.2 times as many", "12 % more" or "18 % fewer"."""
+    change = row.change or 0.0
+    if 1 + change >= _MIN_RATIO_AS_FACTOR:
+        return f"{1 + change:.1f} times as many"
+    return f"{format_abs_percent(change)} % {'more' if change > 0 else 'fewer'}"
 
 
 def describe_generator_limit(limits: Mapping[str, Saturation]) -> str:
-    """Say in a clause which workloads labkit itself limited; empty if there are none. A finding begins with this."""
+    """Say which workloads labkit itself limited; empty if there are none."""
     limited = {workload: limit for workload, limit in limits.items() if limit.kind == "generator"}
     if not limited:
         return ""
     verb = "limited" if all(limit.is_proven for limit in limited.values()) else "probably limited"
-    return f"The load generator, not PostgreSQL, {verb} {join_with_and(limited)}"
-
-
-def _name_shared_limit(limits: Mapping[str, Saturation]) -> str:
-    """Return a clause with the limit that all workloads share, if that explains a lack of gain; otherwise ""."""
-    if len({limit.resource for limit in limits.values()}) != 1:
-        return ""
-    first = next(iter(limits.values()))
-    if not first.resource or first.kind == "generator":
-        return ""
-    is_proven = all(limit.is_proven for limit in limits.values())
-    if first.kind == "machine" and first.cores:
-        sharing = f"the servers and {first.consumer}" if first.node == OTHER_PROGRAMS else "all servers"
-        cores = format_quantity(first.cores, "busy core")
-        return f"{'because' if is_proven else 'probably because'} {sharing} share {cores}"
-    return f"and the bottleneck was {'' if is_proven else 'probably '}{first.resource}"
+    return f"The load generator, not PostgreSQL, {verb} {join_with_and(limited)}."
 
 
 def describe_each_limit(limits: Mapping[str, Saturation]) -> str:
@@ -107,11 +102,11 @@ def describe_each_limit(limits: Mapping[str, Saturation]) -> str:
     by_resource = group_by(remaining, lambda workload: remaining[workload].resource)
     unknown = by_resource.pop("", [])
     if not by_resource:
-        subject = f"what limited {join_with_and(unknown)}" if len(unknown) < len(limits) else "why"
-        return f"This run does not show {subject}."
+        workloads = join_with_and(unknown) if len(unknown) < len(limits) else "throughput"
+        return f"This run does not show what limited {workloads}."
     clauses = [
-        resource if len(workloads) == len(limits) else f"{resource} for {join_with_and(workloads)}"
-        for resource, workloads in by_resource.items()
+        resource if len(names) == len(limits) else f"{resource} for {join_with_and(names)}"
+        for resource, names in by_resource.items()
     ]
     is_proven = all(limit.is_proven for limit in remaining.values() if limit.resource)
     rest = f"; that of {join_with_and(unknown)} is unknown" if unknown else ""
@@ -120,7 +115,10 @@ def describe_each_limit(limits: Mapping[str, Saturation]) -> str:
 
 def describe_quota_change(row: KeyFigure, query: str) -> str:
     """Say in a clause how the replicas' throughput compares with the primary's under a quota. `query` may be empty."""
-    name = f"{query} " if query else ""
+    subject, span = query or "throughput", _format_span(row, "per second")
+    if row.low is None:
+        return f"{subject} went {span}"
     if row.verdict == "higher":
-        return f"the replicas served {1 + (row.change or 0.0):.1f} times as many {name}reads"
-    return f"{name}throughput {paired_changes.describe_changes_by_verdict([row], is_named=False)}"
+        return f"{subject} rose {span}: {format_amount(row)}"
+    subject = f"the throughput of {query}" if query else "throughput"
+    return f"{subject} {choose_verb_for_change(row)}: {_format_change(row, names_interval=True)}"

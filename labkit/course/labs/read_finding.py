@@ -18,7 +18,6 @@ from labkit._internal.number_formatting import (
 )
 from labkit.analysis.charts import Bar, BarChart, Chart
 from labkit.analysis.charts.markup import TONES, SideBySideCharts, Tone
-from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames import compared_loads, disturbed_blocks, metric_series
 from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, list_load_usages
@@ -26,57 +25,85 @@ from labkit.analysis.frames.saturation_rules import Saturation, find_saturations
 from labkit.analysis.frames.search_hit_ratio import get_hit_ratio
 from labkit.analysis.metric_definitions import NOTABLE_DISK_MIB_PER_S
 from labkit.analysis.report.side_by_side_table import format_usage
-from labkit.analysis.summaries import paired_changes, read_sentences
+from labkit.analysis.summaries import read_sentences
 from labkit.analysis.summaries.latency_changes import describe_latency_changes
 from labkit.analysis.summaries.load_comparison import estimate_change
 from labkit.analysis.summaries.read_load_summary import describe_load
 from labkit.course.labs import measured_metrics, read_latency
 from labkit.course.labs.read_moves import NamedRuns, ReadMove, list_moves, name_runs
-from labkit.course.labs.read_verdict import describe_verdict
+from labkit.course.labs.read_verdict import describe_move, list_answer_sentences
 from labkit.loadgen.workloads import READ_WORKLOADS
 
+QUOTA_LABEL = "With a CPU quota"
+ONE_PAIR_MAY_BE_NOISE = "is one pair of loads, so the difference may be noise."
 _PRIMARY_FIGURES = (("node_load", "load average", "", 1), ("memory_bytes", "memory", " MiB", MIB))
 _NOTABLE_PROXY_SHARE = 0.2  # of the machine's cores
 
 
 class Finding(NamedTuple):
-    """The sentence that answers a lab's title, and the lines below it by their labels."""
+    """The one or two sentences that answer a lab's title, and the lines below them by their labels."""
 
     answer: str
     lines: Mapping[str, str]
 
 
-def describe_reads(
-    runs: NamedRuns, *, can_limit_cpu: bool = True, names_limits: bool = True, doubt: str = ""
-) -> Finding:
-    """Describe how the replicas differ from the primary alone in the valid runs, and name each query's limit.
+NO_VALID_RUN = Finding("No valid run compares the primary alone with the replicas.", {})
 
-    A backend may have kept its reads where they were. The clause `doubt` then replaces the answer, and no change is
-    ascribed to the replicas.
-    """
+
+def describe_reads(runs: NamedRuns, *, can_limit_cpu: bool = True) -> Finding:
+    """Return lab 1's finding: how the replicas differ from the primary alone in the valid runs, and the limits."""
     if not (moves := list_moves(runs)):
-        return Finding("No valid run compares the primary alone with the replicas.", {})
+        return NO_VALID_RUN
     with_quota = [move for move in moves if read_sentences.get_main_comparison_cpu_limit(move.before.run)]
     main = [move for move in moves if move not in with_quota]
-    has_all_queries = not any(run.answer.problems for run in name_runs(runs).values())
-    verdict = doubt or describe_verdict(main, with_quota, has_all_queries=has_all_queries)
+    is_named = _needs_query_names(runs, main or with_quota)
+    answer = list_answer_sentences(main, with_quota, is_named=is_named)
     if not main:
         main, with_quota = with_quota, []
     limits = {move.name: limit for move in main if (limit := _find_limit(move))}
-    answer = "; ".join(filter(None, [read_sentences.describe_generator_limit(limits), verdict]))
-    sentences = {
-        "Primary": [_describe_primary_resources(main[0]), _describe_disk_reads(main)],
-        "Throughput": [
-            *_describe_throughput(main, limits if names_limits else {}, has_moved=not doubt),
-            _describe_port_forwarding(main),
-            _describe_missed_searches(moves),
-        ],
-        "Latency": [read_latency.describe_latency(main)],
-        "CPU quota": [_describe_quota(move, is_named=len(with_quota) > 1) for move in with_quota],
-        "Not measured": [measured_metrics.describe_skipped(main[0].before.run, lacks_quota=not can_limit_cpu)],
+    if generator_limit := read_sentences.describe_generator_limit(limits):
+        answer[1:] = [generator_limit]
+    lines = _describe_moves(main, read_sentences.describe_each_limit(limits), is_named=is_named)
+    lines[QUOTA_LABEL] = " ".join(_describe_quota(move, is_named=len(with_quota) > 1) for move in with_quota)
+    lines["Not measured"] = measured_metrics.describe_skipped(main[0].before.run, lacks_quota=not can_limit_cpu)
+    return Finding(" ".join(answer), {label: text for label, text in lines.items() if text})
+
+
+def describe_backend_reads(runs: NamedRuns) -> Finding:
+    """Return lab 4's finding on the reads. Its answer says only whether they moved, and it names no limit."""
+    if not (moves := list_moves(runs)):
+        return NO_VALID_RUN
+    is_named = _needs_query_names(runs, moves)
+    lines = _describe_moves(moves, "", is_named=is_named)
+    lines["Not measured"] = measured_metrics.describe_skipped(moves[0].before.run, lacks_quota=False)
+    return Finding(describe_move(moves, is_named=is_named), {label: text for label, text in lines.items() if text})
+
+
+def _needs_query_names(runs: NamedRuns, moves: Sequence[ReadMove]) -> bool:
+    """Return whether a figure without its query's name could pass for that of another, perhaps invalid, run."""
+    return len(moves) > 1 or any(run.answer.problems for run in name_runs(runs).values())
+
+
+def _describe_moves(moves: list[ReadMove], limit: str, *, is_named: bool) -> dict[str, str]:
+    """Return the lines on the primary, on throughput with the sentence `limit`, and on latency."""
+    rows = [move.compare("requests_per_s") for move in moves]
+    throughput = read_sentences.describe_changes("throughput", rows, "per second", is_named=is_named)
+    throughput += [_warn_of_noise(moves), limit, _describe_port_forwarding(moves), _describe_missed_searches(moves)]
+    return {
+        "Primary": " ".join(filter(None, [_describe_primary_resources(moves[0]), _describe_disk_reads(moves)])),
+        "Throughput": " ".join(filter(None, throughput)),
+        "Latency": read_latency.describe_latency(moves, is_named=is_named),
     }
-    lines = {label: " ".join(filter(None, of_label)) for label, of_label in sentences.items() if any(of_label)}
-    return Finding(f"{capitalize_first(answer)}.", lines)
+
+
+def _warn_of_noise(moves: Sequence[ReadMove]) -> str:
+    """Say that the changes without a confidence interval may be noise; empty if there are none."""
+    uncertain = [move for move in moves if move.compare("requests_per_s").low is None]
+    if not uncertain:
+        return ""
+    if len(uncertain) == len(moves) and all(move.is_one_pair for move in moves):
+        return f"{'Each' if len(moves) > 1 else 'This'} {ONE_PAIR_MAY_BE_NOISE}"
+    return read_sentences.NOISE_WITHOUT_INTERVAL
 
 
 def explain_latency_changes(runs: NamedRuns) -> list[str]:
@@ -95,31 +122,13 @@ def _find_limit(move: ReadMove) -> Saturation | None:
     return after if after and after.kind == "generator" else before
 
 
-def _describe_throughput(moves: Sequence[ReadMove], limits: Mapping[str, Saturation], *, has_moved: bool) -> list[str]:
-    """Give each query's change and limit. Without a confidence interval, give only its two figures."""
-    rows = [move.compare("requests_per_s") for move in moves]
-    with_interval, sentences = [row for row in rows if row.low is not None], []
-    if with_interval and not has_moved:
-        sentences = [f"The rate {paired_changes.describe_changes_by_verdict(with_interval, is_named=len(rows) > 1)}."]
-    elif with_interval:
-        sentences = read_sentences.describe_throughput(
-            moves[0].before.run, with_interval, limits, is_named=len(rows) > 1
-        )
-    elif any(limit.resource for limit in limits.values()):
-        sentences = [read_sentences.describe_each_limit(limits)]
-    if without_interval := [row for row in rows if row.low is None]:
-        figures = read_latency.describe_figures(without_interval, " per second")
-        sentences.insert(0, f"Reads {figures}; without a confidence interval, that is inconclusive.")
-    return sentences
-
-
 def _describe_quota(move: ReadMove, *, is_named: bool) -> str:
     """Describe the replicas' throughput against the primary's, with the quota that each server had."""
     query = "" if move.workload == INLINE_SCRIPT_NAME else move.workload
-    start = f"In “{move.name}”, with" if is_named or not query else "With"
+    start = f"In “{move.name}”, at" if is_named or not query else "At"
     cpus = read_sentences.get_main_comparison_cpu_limit(move.before.run)
     result = read_sentences.describe_quota_change(move.compare("requests_per_s"), query)
-    return f"{start} {cpus:g} cores per server, {result}."
+    return f"{start} {cpus:g} cores for each server, {result}. {_warn_of_noise([move])}".rstrip()
 
 
 def _describe_primary_resources(move: ReadMove) -> str:

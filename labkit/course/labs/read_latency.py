@@ -5,36 +5,23 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from labkit._internal.number_formatting import format_number, format_percent, join_with_and
+from labkit._internal.number_formatting import format_percent, join_with_and
 from labkit.analysis.frames.compared_loads import ComparedLoad, find_measured_blocks
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.analysis.summaries import paired_changes
+from labkit.analysis.summaries import read_sentences
 from labkit.analysis.summaries.latency_changes import find_policy_behind_p99
 from labkit.course.labs.read_moves import ReadMove
-from labkit.results.schema.answer import KeyFigure
 
 
-def describe_latency(moves: Sequence[ReadMove]) -> str:
+def describe_latency(moves: Sequence[ReadMove], *, is_named: bool) -> str:
     """Give the changes of the median and of p99, a cause that the runs show, and the share of waiting."""
     medians, tails = ([move.compare(metric) for move in moves] for metric in ("p50_ms", "p99_ms"))
-    changes = f"The median {_describe_percentile(medians)}; p99 {_describe_percentile(tails)}."
-    return " ".join(filter(None, [changes, _describe_uneven_queues(moves), _describe_connection_wait(moves)]))
-
-
-def _describe_percentile(rows: Sequence[KeyFigure]) -> str:
-    """Return a predicate such as "rose for get-user (+59 %) and was about the same for search-users (+1 %)"."""
-    parts = []
-    if with_interval := [row for row in rows if row.low is not None]:
-        parts.append(paired_changes.describe_changes_by_verdict(with_interval, is_named=len(rows) > 1))
-    if without_interval := [row for row in rows if row.low is None]:
-        parts.append(describe_figures(without_interval, " ms"))
-    return " and ".join(parts)
-
-
-def describe_figures(rows: Sequence[KeyFigure], unit: str) -> str:
-    """Return a predicate that claims no change, such as "went from 5.1 to 4.8 ms for get-user"."""
-    spans = (f"from {format_number(row.before)} to {format_number(row.value)}{unit} for {row.label}" for row in rows)
-    return f"went {join_with_and(spans)}"
+    if all(row.low is not None and row.significant_direction == "nothing" for row in [*medians, *tails]):
+        changes = ["Neither the median nor p99 changed significantly."]
+    else:
+        changes = read_sentences.describe_changes("the median", medians, "ms", is_named=is_named)
+        changes += read_sentences.describe_changes("p99", tails, "ms", is_named=is_named)
+    return " ".join(filter(None, [*changes, _describe_uneven_queues(moves), _describe_connection_wait(moves)]))
 
 
 def _describe_uneven_queues(moves: Sequence[ReadMove]) -> str:

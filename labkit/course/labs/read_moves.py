@@ -41,6 +41,11 @@ class ReadMove:
     def is_valid(self) -> bool:
         return self.before.is_valid and self.after.is_valid
 
+    @property
+    def is_one_pair(self) -> bool:
+        """Whether the move was measured by one run before it and another after it."""
+        return len(self.before.runs) == 1 and self.before.runs != self.after.runs
+
     def compare(self, metric: str) -> KeyFigure:
         """Return the change of a key of `METRIC_LABELS_AND_DIRECTIONS`. It may have no confidence interval."""
         measure, better = paired_changes.METRIC_LABELS_AND_DIRECTIONS[metric]

@@ -1,8 +1,4 @@
-"""The opening of the main report: what the replicas took over, whether throughput rose, and why.
-
-The opening has at most 70 words and 8 figures, and one more sentence if the workloads have different limits.
-Confidence intervals are left to the table below it.
-"""
+"""The opening of the main report: what the replicas took over, whether throughput rose, and what limited it."""
 
 from __future__ import annotations
 
@@ -25,18 +21,20 @@ def rewrite_summary(run: Run, summary: Answer, throughput: Sequence[KeyFigure]) 
 
     The results, in order:
     1. The drop in the primary's CPU use. It comes first because it is the most certain result.
-    2. The change in throughput, and its cause. If every workload rose, that matters most and is moved to the front.
+    2. The change in throughput, and its limit. If every workload rose, that matters most and is moved to the front.
     3. The change in throughput with a CPU quota per node.
 
     If labkit's load generator limited a workload, a sentence on that precedes them all.
     """
     limits = find_limits(run)
-    results = [describe_primary_cpu(run), " ".join(read_sentences.describe_throughput(run, throughput, limits))]
+    speed = read_sentences.describe_changes("throughput", throughput, "per second", is_named=False)
+    if any(row.low is None for row in throughput):
+        speed.append(read_sentences.NOISE_WITHOUT_INTERVAL)
+    speed.append(read_sentences.describe_each_limit(limits))
+    results = [describe_primary_cpu(run), *speed]
     if all(row.verdict == "higher" for row in throughput):
-        results.reverse()
-    if generator := read_sentences.describe_generator_limit(limits):
-        results.insert(0, f"{generator}.")
-    says, *adds = filter(None, results)
+        results = [*speed, results[0]]
+    says, *adds = filter(None, [read_sentences.describe_generator_limit(limits), *results])
     if (quota_row := _build_cpu_quota_row(run)) is None:
         return summary.model_copy(update={"says": says, "adds": " ".join(adds)})
     rows = (*throughput, quota_row, *summary.rows[len(throughput) :])
@@ -77,7 +75,7 @@ def describe_primary_cpu(run: Run) -> str:
         return ""
     span = read_sentences.format_cpu_span(before, after)
     if read_sentences.has_load_moved(before, after):
-        return f"Replicas took the reads off the primary: its CPU fell {span}."
+        return f"The replicas took the reads off the primary: its CPU fell {span}."
     return f"With reads on the replicas, the primary's CPU went {span}."
 
 

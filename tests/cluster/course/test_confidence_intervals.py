@@ -90,10 +90,10 @@ def test_two_backends_need_no_first_loads_and_give_the_finding_the_table_and_the
     for query, table, figure in zip(("get-user", "search-users"), shown[1::3], shown[2::3], strict=True):
         assert list(table) == ["before", "after", "change"]
         for label, metric in {"Throughput": "per second", "Latency": "p50, ms"}.items():
-            change = table.loc[(query, "requests", metric), "change"].partition(" (")[0]
-            assert f"for {query} ({change})" in reads.finding.lines[label]
+            change = table.loc[(query, "requests", metric), "change"]
+            assert f"{change} for {query}" in reads.finding.lines[label].replace("95 % CI ", "")
         assert [axes.get_title().removeprefix(f"{query}, ") for axes in figure.axes[:2]] == ["before", "after"]
-    assert "throughput fell" in finding
+    assert "Throughput fell" in finding
     assert "took turns" in finding
     assert not re.search("drift|other conditions|served get-user", finding)
     assert reads.tabulate_scans().to_numpy().tolist() == [[0, 100]] * 2

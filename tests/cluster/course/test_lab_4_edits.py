@@ -20,7 +20,7 @@ from fixtures.lab_4_cells import (
 
 import labkit
 from labkit.analysis.notebook_figures import SERIES_NAMES
-from labkit.course.labs.own_stack import kill_plan
+from labkit.course.labs.own_stack import homework_job, kill_plan
 from labkit.course.provenance import kernel_page
 from labkit.kit.backend import table_scans
 
@@ -118,7 +118,8 @@ def test_lone_primary_is_measured_and_its_loads_are_kept_once_replicas_serve_the
     assert list_ids(names["runs"]) == list_ids(first["runs"])
     assert SERIES_NAMES[names["runs"]["before"][0].label] == "before"
     run_cell(LATER_LOADS, names)
-    assert "Each query had 1 pair of loads, with 4 users; a change may be drift" in show_finding(names)
+    assert "Each query had 1 pair of loads, with 4 users." in (finding := show_finding(names))
+    assert finding.count("may be noise") == 1
 
 
 def test_report_after_the_kills_survives_a_restart_and_names_what_has_no_result(lab_4, stack):
@@ -135,12 +136,23 @@ def test_report_after_the_kills_survives_a_restart_and_names_what_has_no_result(
     assert "replication was synchronous (ANY 1)" in finding
     assert f"lost 0 of {acknowledged} acknowledged rows with asynchronous replication." in finding
     assert "no result with synchronous replication (ANY 1)" in finding
-    assert "lost no acknowledged row with asynchronous replication." in finding
+    assert "step 1" not in finding
     kills = capture_text(run_cell, "job.show_kills(", restarted)
     assert re.search(rf"(?s)0 of {acknowledged} .*needs an experiment that loses rows.*No result.* UTC", kills)
 
     lab_4.backend.node = stack.primary()
     run_loads(names)
-    assert "with asynchronous replication (in a separate run)." in show_finding(names)
+    assert "with asynchronous replication (in a separate run on " in show_finding(names)
     record_kill(names, "async", is_audited=False)  # It must not inherit the earlier audit.
-    assert "no kill has a result" in show_finding(lab_4.start())
+    assert "No kill has a result" in show_finding(lab_4.start())
+
+
+def test_finding_names_a_replica_that_served_no_reads_also_after_a_restart(lab_4, monkeypatch):
+    names = lab_4.start(ONE_QUERY, duration_s=2)  # A busy session reports its scans once a second.
+    monkeypatch.setattr(homework_job, "wait_for_enter", lambda _: None)
+    with start_servers(replicas=2) as names["stack"]:
+        lab_4.backend.node = names["stack"].primary()
+        run_cell(FIRST_LOADS, names)
+        lab_4.backend.node = names["stack"].node("pg2")
+        run_cell(LATER_LOADS, names)
+    assert "Replicas. pg3 served no reads." in show_finding(lab_4.start(ONE_QUERY))

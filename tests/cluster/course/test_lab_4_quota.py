@@ -61,7 +61,7 @@ def test_turns_get_a_quota_from_the_probe_alone(lab_4, stack, monkeypatch):
     before, after = map(quota_loads.get_quota, names["limited"].values())
     assert before == after > 0
     assert not any(map(get_cpu_limit, stack.nodes))
-    assert f"With a quota of {before:g} CPU" in show_finding(restarted := lab_4.start())
+    assert f"At {before:g} cores" in show_finding(restarted := lab_4.start())
     assert "CPU use after the move" in capture_text(run_cell, "job.show_limits(", restarted)
 
 

@@ -116,7 +116,7 @@ def test_failed_reads_stop_the_kill_and_all_parts_of_the_report_share_their_figu
         kill_plan.check_loads(names["runs"], "invalid", allow_overload=False)
 
     reads = compare_reads(names["runs"])
-    assert re.search("went from .* for get-user.*without a confidence interval", reads.finding.lines["Throughput"])
+    assert re.search("went from .* for get-user.*may be noise", reads.finding.lines["Throughput"])
     assert "search-users" not in str(reads.finding)
     for chart in reads.chart().charts:
         assert not any("%" in bar.small for bar in chart.bars if "search-users" in bar.label)

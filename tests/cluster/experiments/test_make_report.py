@@ -18,6 +18,7 @@ from labkit._internal import paths
 from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS
 from labkit._internal.number_formatting import format_relative_change
 from labkit.analysis.report import html_embedding
+from labkit.analysis.summaries.read_sentences import format_amount
 from labkit.clusters.system import procfs
 from labkit.experiments.read_scaling import opening
 from labkit.kit.measuring import cpu_quota
@@ -133,8 +134,9 @@ def test_results_appear_in_the_heading_and_not_in_progress_output(made):
     shared, *_ = rows = [row for row in run.answer.rows if row.measure == "requests/s"]
     assert "CPU fell" in run.answer.heading
     limits = {limit.resource for limit in opening.find_limits(run).values()}
-    assert len(run.answer.heading.split()) <= (70 if len(limits) == 1 else 85)  # each further limit has a clause
-    assert f"({format_relative_change(shared.change)})" in run.answer.heading
+    words = [word for word in run.answer.heading.split() if re.search("[a-z]", word)]
+    assert len(words) <= (70 if len(limits) == 1 else 85)  # each further limit has a clause
+    assert f"{format_relative_change(shared.change)} (95 % CI " in run.answer.heading
     assert shared.low < shared.change < shared.high
     assert shared.interleaved or "too long" in run.record.interleaved[0].skipped, "on a very busy machine"
     latencies = [row for row in run.answer.rows if row.measure.endswith("ms")]
@@ -145,7 +147,7 @@ def test_results_appear_in_the_heading_and_not_in_progress_output(made):
         assert "was skipped" in run.answer.heading
     else:
         assert len(rows) == count_workloads(run) + 1
-        assert f"{1 + rows[-1].change:.1f} times" in run.answer.adds or rows[-1].verdict != "higher"
+        assert format_amount(rows[-1]) in run.answer.adds or rows[-1].verdict != "higher"
         assert labkit.compare.arms(run).iloc[-1]["relative"] == pytest.approx(rows[-1].change)
         assert [arm.connections for arm in run.record.interleaved[-1].arms.values()] == [4, 8]
 
@@ -171,7 +173,9 @@ def test_report_page_shows_every_metric_without_a_click(made):
     visible = page[start : page.index("<details", start)]
     titles = ["Throughput", "Latency", "CPU", "Memory", "Disk reads", "Disk writes"]
     titles += ["Page cache", "Network received", "Network sent"] * (run.record.provider == "docker")
-    titles.append("Load of each node" if procfs.HAS_PROCFS or run.record.provider == "docker" else "Load average")
+    titles.append(
+        "Load average of each node" if procfs.HAS_PROCFS or run.record.provider == "docker" else "Load average"
+    )
     for title in titles:
         if "block I/O" in visible and title.startswith("Disk"):
             continue

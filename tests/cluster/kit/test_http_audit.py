@@ -222,7 +222,8 @@ def test_a_loss_under_a_quorum_is_blamed_on_the_backend_only_if_nothing_else_exp
     node.promote()
     audits.append(labkit.audit(writes.run, on=node, table=TABLE, column="Uuid"))
     assert audits[-1].lost == len(backend.acknowledged) - len(node.sql(f"SELECT id FROM {TABLE}")) > 0
-    texts = [*map(str, audits), writes.run.answer.says, loss_report.summarize_losses({"ANY 1": writes.run}, [], "")]
+    in_finding = loss_report.explain_losses({"ANY 1": writes.run}, [])["Lost rows"]
+    texts = [*map(str, audits), writes.run.answer.says, in_finding]
     assert {"before COMMIT" in text for text in texts} == {history == "freshest"}
 
 

@@ -136,12 +136,12 @@ def test_interval_of_a_pooled_ratio_contains_the_ratio_and_the_interval_of_the_r
     [
         (0.06, 0.02, 0.10, "was slightly higher"),
         (-0.09, -0.15, -0.04, "was slightly lower"),
-        (-0.03, -0.08, 0.02, "was about the same"),
+        (-0.03, -0.08, 0.02, "did not change significantly"),
         (0.10, 0.05, 0.15, "rose"),
         (-0.12, -0.20, -0.01, "fell"),
-        (0.12, -0.01, 0.14, "gave an inconclusive result"),
+        (0.12, -0.01, 0.14, "did not change significantly"),
         (0.09, 0.01, 0.18, "was slightly higher"),
-        (-0.05, -0.25, 0.03, "gave an inconclusive result"),
+        (-0.05, -0.25, 0.03, "did not change significantly"),
     ],
 )
 def test_only_a_significant_change_of_ten_percent_is_a_rise_or_a_fall(change, low, high, verb):

@@ -59,13 +59,14 @@ def with_turns(run, factor, **failures):
 
 
 @pytest.mark.parametrize(
-    ("factor", "verb"), [(1.0, "was about the same"), (1.06, "was slightly higher"), (1.3, "rose"), (0.7, "fell")]
+    ("factor", "verb"),
+    [(1.0, "did not change significantly"), (1.06, "was slightly higher"), (1.3, "rose"), (0.7, "fell")],
 )
 def test_row_of_separate_turns_shows_the_rates_of_those_turns(make_run, factor, verb):
     """Runs of 0.4.0 have continuous load and turns, whose rates can differ widely."""
     run = with_turns(make_run(rounds=4, workloads=("get-user",), rates={("get-user", REPLICAS): 2000.0}), factor)
     row, table = run.answer.rows[0], labkit.compare.arms(run, ["requests_per_s"]).iloc[0]
-    assert f"it {verb} (" in run.answer.heading
+    assert f"Throughput {verb}: " in run.answer.heading
     assert [row.before, row.value] == [table["baseline"], table["other"]] == pytest.approx([1000, 1000 * factor + 1.25])
     assert row.change == table["relative"] == pytest.approx(row.value / row.before - 1)
     assert table["low"] < table["difference"] < table["high"]

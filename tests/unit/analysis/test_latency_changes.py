@@ -96,7 +96,7 @@ def test_labs_finding_blames_routing_only_for_uneven_queues(queued_run, waits_ms
     run = queued_run(waits_ms, server_ms)
     run.update(blocks=[block.with_changes(policy=policy) for block in run.blocks])
     latency = read_finding.describe_reads({"reads": as_load_test(run)}).lines["Latency"]
-    assert re.search(r"p99 rose \(\+", latency)
+    assert re.search(r"p99 rose: \+", latency)
     assert (f"{policy} routing made uneven" in latency) == is_named
 
 

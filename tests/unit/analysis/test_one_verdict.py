@@ -15,6 +15,7 @@ from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_c
 from labkit.analysis.summaries.run_comparison import apply_threshold_verdict, summarize_comparison
 from labkit.course.labs import index_finding, read_finding
 from labkit.course.labs.own_stack.read_comparison import ReadComparison, describe_quota_comparison
+from labkit.course.labs.read_moves import ReadMove
 from labkit.kit.backend.index_use import IndexUse
 from labkit.results.schema import InterleavedResult
 
@@ -27,8 +28,8 @@ VERBS = {
     "lower": "fell",
     "slightly higher": "was slightly higher",
     "slightly lower": "was slightly lower",
-    "about the same": "was about the same",
-    "inconclusive": "gave an inconclusive result",
+    "about the same": "did not change significantly",
+    "inconclusive": "did not change significantly",
 }
 # case: the verdict, and the factor on throughput in each round or pair of runs
 CHANGES = {
@@ -48,7 +49,9 @@ def find_verbs(text):
 
 
 def find_verb_for(query, text):
-    return find_verbs(text[: text.index(query)])[-1]
+    (sentence,) = (sentence for sentence in text.split(". ") if query in sentence)
+    (verb,) = find_verbs(sentence)
+    return verb
 
 
 @pytest.fixture
@@ -89,7 +92,10 @@ def describe_lab_4(runs):
     return ReadComparison([{"before": runs, "after": runs}], in_turns=True).finding
 
 
-each_lab = pytest.mark.parametrize("describe", [describe_lab_1, describe_lab_4])
+@pytest.fixture
+def moved(monkeypatch):
+    """Make the primary's CPU show a move. A synthetic run's own is constant."""
+    monkeypatch.setattr(ReadMove, "read_primary", lambda *_: (100.0, 0.3))
 
 
 @each_change
@@ -100,17 +106,15 @@ def test_change_between_arms_has_one_verdict_everywhere(measure_arms, case):
     assert (choose_row_colour(row) == "grey") == (verdict in ("about the same", "inconclusive"))
     terminal = " ".join(plain_text.render_summary(run.answer).split())
     page = BeautifulSoup(labkit.report(run).read_text(encoding="utf-8"), "html.parser")
-    for text in (terminal.partition("requests/s")[0], page.select_one("p.says").get_text()):
-        assert find_verbs(text) == [VERBS[verdict]], text
-    for answer, lines in (describe({QUERIES[0]: run}) for describe in (describe_lab_1, describe_lab_4)):
-        assert find_verbs(answer) == [VERBS[verdict]], answer
-        if case == "no interval":
-            assert "that is inconclusive" in lines["Throughput"]
-        else:
-            assert find_verbs(lines["Throughput"]) == [VERBS[verdict]], lines
+    lines = [describe({QUERIES[0]: run}).lines["Throughput"] for describe in (describe_lab_1, describe_lab_4)]
     cell = labkit.tables.side_by_side(run).loc[(QUERIES[0], "requests", "per second"), "change"]
-    interval = re.search(r"\((.*)\)", cell)
-    assert interval[1] in terminal if interval else case == "no interval"
+    for text in (terminal.partition("requests/s")[0], page.select_one("p.says").get_text(), *lines):
+        if case == "no interval":
+            assert not find_verbs(text), text
+            assert text.count("may be noise") == 1
+        else:
+            assert find_verbs(text) == [VERBS[verdict]], text
+            assert cell.replace("(", "(95 % CI ") in " ".join(text.split())
 
 
 @each_change
@@ -126,7 +130,8 @@ def test_change_between_runs_has_one_verdict_everywhere(measure_pairs, case):
         {"before": {QUERIES[0]: before}, "after": {QUERIES[0]: after}}
         for before, after in zip(*runs.values(), strict=True)
     ]
-    assert find_verbs(ReadComparison(pairs).finding.answer) == [VERBS[verdict]]
+    verbs = [] if case == "no interval" else [VERBS[verdict]]
+    assert find_verbs(ReadComparison(pairs).finding.lines["Throughput"]) == verbs
 
 
 def test_threshold_that_held_replaces_an_inconclusive_headline(measure_pairs):
@@ -158,36 +163,30 @@ def test_invalid_run_shows_no_change_anywhere(measure_arms):
         assert describe({QUERIES[0]: run}) == ("No valid run compares the primary alone with the replicas.", {})
 
 
-@each_lab
-def test_headline_agrees_with_its_line_for_each_query(measure_arms, describe):
+@pytest.mark.usefixtures("moved")
+def test_answer_names_a_query_only_if_its_line_has_a_significant_change(measure_arms):
     cases = [case for case in CHANGES if case != "no interval"]
-    for pair in itertools.pairwise([*cases, cases[0], cases[0]]):
+    for pair in itertools.batched([*cases, cases[0], cases[0]], 2, strict=True):
         by_query = dict(zip(QUERIES, pair, strict=True))
-        answer, lines = describe({query: measure_arms(case, query) for query, case in by_query.items()})
+        answer, lines = describe_lab_1({query: measure_arms(case, query) for query, case in by_query.items()})
+        assert answer.count(". ") <= 1
         for query, case in by_query.items():
-            in_answer = find_verb_for(query, answer) if query in answer else find_verbs(answer)[0]
-            assert in_answer == find_verb_for(query, lines["Throughput"]) == VERBS[CHANGES[case][0]], answer
+            verb = find_verb_for(query, lines["Throughput"])
+            assert verb == VERBS[CHANGES[case][0]]
+            assert (f"for {query}" in answer) == (verb != "did not change significantly"), answer
 
 
-@each_lab
-@pytest.mark.parametrize(("without_quota", "winner"), [("gain", QUERIES[0]), ("wide interval", QUERIES[1])])
-def test_headline_names_a_significant_gain_under_a_quota_for_any_query(measure_arms, describe, without_quota, winner):
-    runs = {"friends": measure_arms(without_quota, "friends")}
-    for query in QUERIES:
-        runs[query] = measure_arms("gain" if query == winner else "wide interval", query, node_cpus=0.25)
-    answer, lines = describe(runs)
-    assert answer.endswith(f"; with a CPU quota per server, throughput rose for {winner}.")
-    assert f"1.5 times as many {winner} reads" in lines["CPU quota"]
+@pytest.mark.usefixtures("moved")
+@pytest.mark.parametrize(("query", "name"), [(QUERIES[1], QUERIES[1]), (INLINE_SCRIPT_NAME, "“limited”")])
+def test_answer_names_a_significant_gain_under_a_quota_for_any_query(measure_arms, query, name):
+    runs = {"first": measure_arms("wide interval", query), "second": measure_arms("loss", query)}
+    runs["unclear"] = measure_arms("wide interval", node_cpus=0.25)
+    assert "quota" not in describe_lab_1(runs).answer
+    answer, lines = describe_lab_1(runs | {"limited": measure_arms("gain", query, node_cpus=0.25)})
+    assert re.search(rf"only with a CPU quota .* for {name}\. Without a quota, .* fewer for second\.$", answer)
+    assert re.search(r"“unclear”.* not change significantly: .* CI .*“limited”.* rose from", lines["With a CPU quota"])
 
 
-@pytest.mark.parametrize(("query", "name"), [(QUERIES[0], QUERIES[0]), (INLINE_SCRIPT_NAME, "“limited”")])
-def test_headline_names_the_gain_of_a_query_that_also_ran_without_a_quota(measure_arms, query, name):
-    runs = {"first": measure_arms("gain", query), "second": measure_arms("loss", query)}
-    gain = describe_lab_1(runs | {"limited": measure_arms("gain", query, node_cpus=0.25)})
-    assert gain.answer.endswith(f"with a CPU quota per server, throughput rose for {name}.")
-    assert "quota" not in describe_lab_1(runs | {"limited": measure_arms("wide interval", query, 0.25)}).answer
-
-
-def test_headline_names_the_quota_if_every_load_had_one(measure_arms):
+def test_answer_names_the_quota_if_every_load_had_one(measure_arms):
     answer, _ = describe_lab_1({QUERIES[0]: measure_arms("gain", node_cpus=0.25)})
-    assert answer.endswith("with a CPU quota per server, throughput rose.")
+    assert answer.startswith("With the replicas and a CPU quota for each server, throughput changed by +")

@@ -26,7 +26,7 @@ def failed(make_run):
 def test_finding_has_the_main_reports_figures_and_omits_what_was_not_measured():
     run = labkit.open_run(IN_TURNS)
     sentences = describe_comparisons({"get-user": run})
-    assert sentences[0].startswith("The reads moved to the replicas")
+    assert sentences[0].startswith("The replicas took the reads off the primary")
     assert re.search(r"from .* of a core\.", run.answer.says)[0] in sentences[1]  # without load and memory
     assert run.answer.adds in " ".join(sentences)
     assert lab_report.build_warnings({"get-user": run}) == []

@@ -12,6 +12,7 @@ import labkit
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit._internal.number_formatting import format_relative_change
 from labkit.analysis.charts.change_chart import choose_row_colour
+from labkit.analysis.formatting import format_row_interval
 from labkit.analysis.summaries import plain_text
 from labkit.experiments import catalogue
 from labkit.results.schema import ArmTimeSlices, InterleavedResult
@@ -23,10 +24,10 @@ WORKLOADS, QUOTA = ("get-user", "search-users"), "get-user, 0.25 CPU each"
 RESULTS = {
     "higher": (1.4, 0.01, "rose", "blue"),
     "slightly higher": (1.06, 0.01, "was slightly higher", "sky"),
-    "about the same": (1.0, 0.04, "was about the same", "grey"),
+    "about the same": (1.0, 0.04, "did not change significantly", "grey"),
     "slightly lower": (0.93, 0.01, "was slightly lower", "yellow"),
     "lower": (0.7, 0.01, "fell", "red"),
-    "inconclusive": (1.0, 0.4, "gave an inconclusive result", "grey"),
+    "inconclusive": (1.0, 0.4, "did not change significantly", "grey"),
 }
 
 
@@ -47,11 +48,11 @@ def make_busy_run(make_run, **recipe):
 
 
 def check_length(opening):
-    assert len(opening.split()) <= 70, opening
-    assert len(re.findall(r"\d[\d.,]*", opening)) <= 8, opening
+    words = [word for word in opening.split() if re.search("[a-z]", word)]
+    assert len(words) <= 70, opening
 
 
-def test_opening_gives_each_rows_verdict_and_says_whether_throughput_rose_and_why(make_run):
+def test_opening_gives_each_rows_verdict_with_its_interval_and_the_limit(make_run):
     stored, rng = make_busy_run(make_run), np.random.default_rng(1)
     pairs = itertools.combinations_with_replacement(RESULTS, 2)
     for verdicts, with_quota in zip(pairs, itertools.cycle(RESULTS)):
@@ -65,40 +66,29 @@ def test_opening_gives_each_rows_verdict_and_says_whether_throughput_rose_and_wh
         assert [choose_row_colour(row) for row in answer.rows[:3]] == [RESULTS[v][3] for v in (*verdicts, with_quota)]
 
         shared, quota = answer.heading.split("With a CPU quota")
-        assert "CPU went from 60 % to 60 %" in shared
+        assert "CPU went from 60 to 60 %" in shared
         for workload, row in zip(WORKLOADS, answer.rows, strict=False):
-            before, _ = shared.split(f"for {workload} ({format_relative_change(row.change)})")
-            assert (
-                re.findall("|".join(words for _, _, words, _ in RESULTS.values()), before)[-1]
-                == RESULTS[row.verdict][2]
+            (sentence,) = (sentence for sentence in shared.split(". ") if workload in sentence)
+            assert f"hroughput {RESULTS[row.verdict][2]}:" in sentence
+            assert f"{format_relative_change(row.change)} ({format_row_interval(row)})" in sentence.replace(
+                "95 % CI ", ""
             )
-        assert ("1.4 times as many" if with_quota == "higher" else RESULTS[with_quota][2]) in quota
-
-        if "higher" in verdicts:
-            result, cause = "The replicas raised throughput", "The limit was probably the machine's 2 cores"
-            assert ("in part" in shared) == (verdicts[0] != verdicts[1])
-        elif "inconclusive" in verdicts:
-            result, cause = "With the replicas, throughput", "The limit was probably the machine's 2 cores"
-        elif "slightly higher" in verdicts and any("lower" in verdict for verdict in verdicts):
-            result, cause = "was mixed", "probably because all servers share 2 busy cores"
-        else:
-            result = "only slightly" if "slightly higher" in verdicts else "did not raise throughput,"
-            cause = "probably because all servers share 2 busy cores"
-        assert result in shared
-        assert cause in shared
+        assert RESULTS[with_quota][2] in quota
+        assert ("40 % more" if with_quota == "higher" else format_row_interval(answer.rows[2])) in quota
+        assert "The limit was probably the machine's 2 cores" in shared
 
 
 @pytest.mark.parametrize(
     ("recipe", "verdict", "node_cpus", "cause"),
     [
-        ({"host_cpu": a_host_cpu()}, "about the same", None, "does not show why"),
+        ({"host_cpu": a_host_cpu()}, "about the same", None, "does not show what limited"),
         (
             {"changes": {"connections doubled": 1.5}},
             "about the same",
             None,
-            "the bottleneck was the number of connections",
+            "The limit was the number of connections",
         ),
-        ({"host_cpu": a_host_cpu()}, "higher", 1.0, "does not show why"),  # no node reached its quota
+        ({"host_cpu": a_host_cpu()}, "higher", 1.0, "does not show what limited"),  # no node reached its quota
     ],
 )
 def test_opening_names_only_a_cause_that_the_run_shows(make_run, recipe, verdict, node_cpus, cause):
@@ -106,7 +96,7 @@ def test_opening_names_only_a_cause_that_the_run_shows(make_run, recipe, verdict
     run.update(interleaved=[simulate_turns(WORKLOADS[0], verdict, np.random.default_rng(1), node_cpus=node_cpus)])
     opening = labkit.open_run(run.path).answer.heading
     assert cause in opening
-    assert "busy cores" not in opening
+    assert "2 cores" not in opening
 
 
 def test_reason_for_a_skipped_quota_is_below_the_opening_and_the_page_names_no_notebook_parameter(make_run):

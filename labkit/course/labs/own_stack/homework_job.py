@@ -20,6 +20,7 @@ from labkit.course.labs.own_stack import (
     kill_plan,
     kill_report,
     quota_loads,
+    replica_scans,
     second_backend,
     stack_checks,
     stack_finding,
@@ -50,6 +51,7 @@ class HomeworkJob(StackJob):
 
     _why_no_first_quota = ""  # With `before_url`, no run can store this until the turns have run.
     _checked_step = ""  # the step of the last recorded loads, unless the reads have moved since
+    _replica_scans: replica_scans.ReplicaScanCounter | None = None  # since the first move to the replicas
 
     def open_runs(self) -> tuple[dict[str, list[Run]], dict[str, Run], dict[str, Run]]:
         """Open this project's newest stored runs: the read loads, the loads with a CPU quota, and the kills.
@@ -106,6 +108,7 @@ class HomeworkJob(StackJob):
                 wait_for_enter(f"Make your backend read from the {target}, restart it if necessary, and press Enter. ")
             except NotImplementedError, EOFError:
                 raise BadInput(stack_checks.CANNOT_ASK) from None
+        self._replica_scans = replica_scans.ReplicaScanCounter(stack) if (step, pair) == ("after", 1) else None
 
     def _prepare_first_move(self, stack: ComposeCluster) -> None:
         p = self.parameters
@@ -168,9 +171,12 @@ class HomeworkJob(StackJob):
             step_runs.store_step(run, self._project, step, pair)
             if step in map(step_runs.name_quota_step, READ_TARGETS):
                 LABELS_WITHOUT_VERDICT.add(run.label)
-            if checks is not None:
-                step_runs.store_load_facts(run, step_runs.collect_facts(loads, checks, table))
         if checks is not None:
+            facts = step_runs.collect_facts(loads, checks, table)
+            if self._replica_scans:
+                facts[replica_scans.FACT] = self._replica_scans.count()
+            for run in loads:
+                step_runs.store_load_facts(run, facts)
             self._checked_step = step
             for run in loads:
                 failed_requests.check_requests(run)

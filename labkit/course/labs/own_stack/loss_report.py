@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 import pandas as pd
 
 from labkit._internal.number_formatting import join_with_and
+from labkit.analysis.formatting import capitalize_first
 from labkit.course.labs import kill_finding
 from labkit.course.labs.own_stack.step_runs import get_start
 from labkit.course.labs.sync_rep_waits import shows_no_waiting_commit
@@ -56,36 +57,25 @@ def tabulate_losses(kills: Mapping[str, Run], modes: Sequence[str]) -> pd.DataFr
 
 
 def answer_losses(kills: Mapping[str, Run], modes: Sequence[str], since: str) -> str:
-    """Say in a clause, without figures, which modes lost acknowledged rows. `since` is as in `summarize_losses`."""
-    audited = select_audited(kills, modes)
-    by_outcome: dict[str, list[str]] = {"acknowledged rows": [], "none": []}
+    """Give each audit's figures in one sentence. A kill that began before the UTC time `since` is a separate run."""
+    if not (audited := select_audited(kills, modes)):
+        return "No kill has a result."
+    losses = []
     for mode, run in audited.items():
-        name = kill_finding.name_mode(mode) if mode in ("async", "keep") else f"`{mode}`"
-        name += " (in a separate run)" if get_start(run) < since else ""
-        name += " (the backend did not wait for a replica)" if _has_skipped_wait(run) else ""
-        by_outcome["acknowledged rows" if _has_lost_rows(run) else "none"].append(name)
-    if not by_outcome["acknowledged rows"]:
-        by_outcome = {"no acknowledged row": by_outcome["none"]}
-    clauses = [f"{outcome} with {join_with_and(names)}" for outcome, names in by_outcome.items() if names]
-    if not clauses:
-        return "no kill has a result"
-    kill = "a kill after the replicas were disconnected" if _were_isolated(audited) else "killing the primary"
-    return f"{kill} lost {', and '.join(clauses)}"
+        unit = "" if losses else " acknowledged rows"
+        losses.append(_describe_loss(run, mode, unit, is_separate=get_start(run) < since))
+    kill = "With the replicas disconnected, killing the primary" if _were_isolated(audited) else "Killing the primary"
+    return f"{kill} lost {', and '.join(losses)}."
 
 
-def summarize_losses(kills: Mapping[str, Run], modes: Sequence[str], since: str) -> str:
-    """Give each audit's figures, the commits without a replica, and the remedy for each of `modes` without a result.
-
-    A kill that began before the UTC time `since` is cited as a separate run.
-    """
+def explain_losses(kills: Mapping[str, Run], modes: Sequence[str]) -> dict[str, str]:
+    """Return the finding's lines on the kills, by label: causes, commits without a replica, and missing results."""
     audited = select_audited(kills, modes)
     missing = [_explain_missing_result(kills.get(mode), mode) for mode in modes if mode not in audited]
-    if not audited:
-        return " ".join(missing)
-    clauses = [_describe_loss(run, mode, is_separate=get_start(run) < since) for mode, run in audited.items()]
-    kill = "With all replicas disconnected, killing the primary" if _were_isolated(audited) else "Killing the primary"
-    losses = f"{kill} lost {', and '.join(clauses)}."
-    return " ".join([losses, *_describe_causes(audited), *_describe_isolated_commits(audited), *missing])
+    return {
+        "Lost rows": " ".join([*_describe_causes(audited), *missing]),
+        "Without a replica": " ".join(_describe_isolated_commits(audited)),
+    }
 
 
 def _describe_causes(kills: Mapping[str, Run]) -> list[str]:
@@ -94,13 +84,20 @@ def _describe_causes(kills: Mapping[str, Run]) -> list[str]:
     return [f"With {join_with_and(names)}, {stored_audits.SKIPPED_WAIT_CAUSE}."] if names else []
 
 
-def _describe_loss(run: Run, mode: str, *, is_separate: bool) -> str:
+def _describe_loss(run: Run, mode: str, unit: str, *, is_separate: bool) -> str:
+    """Return a phrase such as "0 of 202 with `ANY 1`", and in brackets what a reader must know to trust it."""
     result = find_leading_audit(run)
     assert result is not None
-    clause = f"{result.lost:,} of {result.acknowledged:,} acknowledged rows with {kill_finding.name_mode(mode)}"
+    name = kill_finding.name_mode(mode) if mode in ("async", "keep") else f"`{mode}`"
+    remarks = []
+    if result.skipped_wait:
+        remarks.append("the backend did not wait for a replica")
     if _ended_without_promotion(run):
-        clause += " (on the freshest replica, without a promotion)"
-    return clause + (f" in a separate run on {result.time:%Y-%m-%d}" if is_separate else "")
+        remarks.append("on the freshest replica, without a promotion")
+    if is_separate:
+        remarks.append(f"in a separate run on {result.time:%Y-%m-%d}")
+    loss = f"{result.lost:,} of {result.acknowledged:,}{unit} with {name}"
+    return f"{loss} ({'; '.join(remarks)})" if remarks else loss
 
 
 def _explain_missing_result(run: Run | None, mode: str) -> str:
@@ -124,7 +121,7 @@ def _describe_isolated_commits(runs: Mapping[str, Run]) -> list[str]:
         for mode, run in runs.items()
         if (verdict := kill_finding.judge_isolated_commits(run, mode))
     ]
-    sentences = [f"Without a replica, {', and '.join(dict.fromkeys(clauses))}."] if clauses else []
+    sentences = [capitalize_first(f"{', and '.join(dict.fromkeys(clauses))}.")] if clauses else []
     if untested := [f"`{mode}`" for mode, run in without_waits.items() if not _has_lost_rows(run)]:
         sentences.append(_NO_COMMIT_AT_RISK.format(modes=join_with_and(untested)))
     return sentences

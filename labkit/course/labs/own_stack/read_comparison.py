@@ -10,7 +10,7 @@ from functools import cached_property
 
 import pandas as pd
 
-from labkit._internal.number_formatting import format_number, format_quantity, format_relative_change, join_with_and
+from labkit._internal.number_formatting import format_number, format_quantity, join_with_and
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.charts import Chart
 from labkit.analysis.formatting import capitalize_first
@@ -20,7 +20,7 @@ from labkit.analysis.report.side_by_side_table import format_usage
 from labkit.analysis.statistics.change import IntervalKind
 from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
 from labkit.course.labs import read_finding
-from labkit.course.labs.own_stack import step_runs
+from labkit.course.labs.own_stack import replica_scans, step_runs
 from labkit.course.labs.own_stack.quota_loads import get_quota
 from labkit.course.labs.own_stack.step_runs import READ_TARGETS, Pair, Reads, get_load_facts, get_primary_name
 from labkit.errors import RunNotFound
@@ -58,6 +58,10 @@ class ReadComparison:
         return [query for query in steps[0] if all(query in runs for runs in steps)]
 
     @property
+    def is_one_pair(self) -> bool:
+        return len(self.pairs) == 1 and not self.in_turns
+
+    @property
     def runs(self) -> dict[str, Run]:
         """All runs, by names such as "get-user, before", or with several pairs "get-user, before 2"."""
         if self.in_turns:
@@ -91,9 +95,11 @@ class ReadComparison:
 
     @cached_property
     def finding(self) -> read_finding.Finding:
-        """The answer and the lines on the reads, as in lab 1. Lab 4 names the limits in a line of its own."""
-        runs = self._title_runs(self.queries)
-        return read_finding.describe_reads(runs, names_limits=False, doubt=self._describe_unmoved())
+        """The answer and the lines on the reads. Table scans that show no move replace the answer."""
+        answer, lines = read_finding.describe_backend_reads(self._title_runs(self.queries))
+        if not lines:
+            return read_finding.NO_VALID_RUN
+        return read_finding.Finding(self._describe_unmoved() or answer, lines)
 
     def _list_wrong_nodes(self) -> Iterator[tuple[str, str, str]]:
         """Yield the query, the step and the serving nodes wherever `check_reads` found others than the step's."""
@@ -104,15 +110,18 @@ class ReadComparison:
             )
 
     def _describe_unmoved(self) -> str:
-        """Say in a clause which reads the table scans do not show to have moved; "" if all have."""
+        """Say which reads the table scans do not show to have moved; "" if all have."""
         if not (unmoved := dict.fromkeys(query for query, _, _ in self._list_wrong_nodes())):
             return ""
         if not (moved := [query for query in self.queries if query not in unmoved]):
-            return "the table scans do not show that the reads moved to the replicas"
-        others = join_with_and(unmoved)
-        return (
-            f"the reads of {join_with_and(moved)} moved to the replicas, but the table scans show no move of {others}"
-        )
+            return "The table scans do not show that the reads moved to the replicas."
+        names, others = join_with_and(moved), join_with_and(unmoved)
+        return f"The reads of {names} moved to the replicas, but the table scans show no move of {others}."
+
+    def describe_idle_replicas(self) -> str:
+        """Name the replicas that the first loads after the move left out; "" if there were none."""
+        scans = get_load_facts(self.pairs[0]["after"][self.queries[0]]).get(replica_scans.FACT, {})
+        return replica_scans.describe_idle_replicas(scans)
 
     def tabulate_scans(self) -> pd.DataFrame:
         """Return the replicas' share of each query's table scans in `check_reads`, in percent, by step."""
@@ -154,7 +163,8 @@ class ReadComparison:
             clauses = [f"each query had {format_quantity(len(self.pairs), 'pair')} of loads, with {users}"]
         for query, step, nodes in dict.fromkeys(self._list_wrong_nodes()):
             clauses.append(f"{nodes if nodes == NO_NODE else f'the {nodes}'} served {query} {step} the move")
-        clauses += filter(None, [self._describe_uncertainty()])
+        if self._has_fixed_order():
+            clauses.append("all pairs ran in the same order, so a steady drift of the machine looks like a change")
         measured = dict.fromkeys(query for runs in self.pairs[0].values() for query in runs)
         if unpaired := [query for query in measured if query not in self.queries]:
             clauses.append(
@@ -166,15 +176,11 @@ class ReadComparison:
             clauses.append(f"with {join_with_and(added)}, the serving nodes also had more open connections")
         return capitalize_first("; ".join(clauses)) + "."
 
-    def _describe_uncertainty(self) -> str:
-        """Say why a change may be drift of the machine's speed; "" if the order of the loads guards against that."""
+    def _has_fixed_order(self) -> bool:
+        """Return whether a confidence interval comes from pairs whose loads all ran in the same order."""
         valid = [loads for loads in self._loads.values() if all(load.is_valid for load in loads)]
         changes = [estimate_change(before, after, "requests_per_s") for before, after in valid]
-        if changes and not any(change.interval for change in changes):
-            return "there is no confidence interval" if self.in_turns else "a change may be drift of the machine"
-        if any(change.kind is IntervalKind.PAIRS_IN_ONE_ORDER for change in changes):
-            return "all pairs ran in the same order, so a steady drift of the machine looks like a change"
-        return ""
+        return any(change.kind is IntervalKind.PAIRS_IN_ONE_ORDER for change in changes)
 
     def _find_added_connections(self) -> dict[str, tuple[float, float]]:
         """Return the connections before and after the move, for each query with a clear increase."""
@@ -212,11 +218,11 @@ def describe_quota_comparison(runs: Mapping[str, Run]) -> str:
     """Describe the throughput of the loads with a CPU quota, which are given by step."""
     (group,) = LoadComparison(runs).groups
     quotas = set(map(get_quota, runs.values())) - {None}
-    quota = f"a quota of {quotas.pop():g} CPU" if len(quotas) == 1 else "a CPU quota"
+    quota = f"At {quotas.pop():g} cores" if len(quotas) == 1 else "With a CPU quota"
     users = format_quantity(runs["after"].parameter("vus", int), "user")
     fewest = min(int(run.table()["requests"].sum()) for run in runs.values())
     few = f"; a load had as few as {format_quantity(fewest, 'request')}" if fewest < _FEW_REQUESTS else ""
-    return f"With {quota} for each node and {users}, {_describe_change(group.name, *group.loads)}{few}."
+    return f"{quota} for each server, and with {users}, {_describe_change(group.name, *group.loads)}{few}."
 
 
 def describe_node_cpu(after: Run) -> str:
@@ -231,5 +237,4 @@ def _describe_change(name: str, before: ComparedLoad, after: ComparedLoad) -> st
     if not (before.is_valid and after.is_valid):
         return f"{name} has no valid comparison"
     change = estimate_change(before, after, "requests_per_s")
-    text = f"{name} went from {format_number(change.baseline)} to {format_number(change.other)} requests/s"
-    return text if math.isnan(change.relative) else f"{text} ({format_relative_change(change.relative)})"
+    return f"{name} went from {format_number(change.baseline)} to {format_number(change.other)} per second"

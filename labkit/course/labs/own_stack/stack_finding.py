@@ -14,6 +14,7 @@ from labkit.course.labs.own_stack import loss_report
 from labkit.course.labs.own_stack.read_comparison import ReadComparison, describe_node_cpu, describe_quota_comparison
 from labkit.course.labs.own_stack.read_limits import ReadLimits
 from labkit.course.labs.own_stack.step_runs import get_start, group_by_query
+from labkit.course.labs.read_finding import ONE_PAIR_MAY_BE_NOISE, QUOTA_LABEL
 from labkit.results.store import Run
 
 _QUOTA_NOTE = (
@@ -49,16 +50,23 @@ def build_finding(
     """Render the answer, a line for each subject, and the bars of the reads. `modes` are the planned kills."""
     answer, of_reads = reads.finding
     limits = ReadLimits(reads.shown_pair)
-    lines = {**of_reads, "Comparison": reads.describe_method(), "Replication": _describe_synchronous_reads(reads)}
+    lines = {
+        **of_reads,
+        "Replicas": reads.describe_idle_replicas(),
+        "Comparison": reads.describe_method(),
+        "Replication": _describe_synchronous_reads(reads),
+    }
     limit = {"Limit": limits.summarize()}
     lines = limit | lines if limits.has_failure_cause or limits.is_labkit_a_limit else lines | limit
     if with_quota:
-        lines["CPU quota"] = f"{describe_quota_comparison(with_quota)} One pair of loads has no confidence interval."
+        lines[QUOTA_LABEL] = describe_quota_comparison(with_quota)
+        if not (of_reads and reads.is_one_pair):  # Otherwise, the line on throughput has said so.
+            lines[QUOTA_LABEL] += f" This {ONE_PAIR_MAY_BE_NOISE}"
     else:
         lines["CPU quota"] = why_no_quota
     since = min(map(get_start, reads.pairs[0]["before"].values()))
-    lines["Lost rows"] = loss_report.summarize_losses(kills, modes, since)
-    answer = f"{answer.removesuffix('.')}; {loss_report.answer_losses(kills, modes, since)}."
+    lines |= loss_report.explain_losses(kills, modes)
+    answer = f"{answer} {loss_report.answer_losses(kills, modes, since)}"
     finding = lab_report.build_finding_list(lines, _name_runs(reads, with_quota, kills), answer)
     return [finding, *reads.chart(with_quota).to_cell_outputs()]
 
@@ -80,6 +88,4 @@ def _describe_synchronous_reads(reads: ReadComparison) -> str:
     if not modes:
         return ""
     shown = ", ".join(f"`{mode}`" for mode in sorted(modes))
-    return (
-        f"During the reads, replication was synchronous ({shown}), although step 1 asks for asynchronous replication."
-    )
+    return f"During the reads, replication was synchronous ({shown}); the homework asks for asynchronous replication."
