@@ -27,7 +27,7 @@ from labkit.analysis.animation import (
     render_replay_html,
 )
 
-pytestmark = needs("chromium")
+pytestmark = [pytest.mark.before_release, needs("chromium")]
 
 _MOUNT = """
     var clicks = [], refusal = "";

@@ -15,7 +15,11 @@ PROJECT = Path(__file__).parents[2]
 LABKIT = Path(sys.executable).with_name("labkit")
 REASON = "InjectedFailure: the system call failed"
 
-pytestmark = [pytest.mark.timeout(HANG_DEADLINE_S + 300), pytest.mark.usefixtures("provider")]
+pytestmark = [
+    pytest.mark.before_release,
+    pytest.mark.timeout(HANG_DEADLINE_S + 300),
+    pytest.mark.usefixtures("provider"),
+]
 
 
 def run_on_failing_host(*command):

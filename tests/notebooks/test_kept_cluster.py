@@ -183,6 +183,7 @@ def test_old_guard_and_old_last_cell_spare_the_servers_of_the_next_job(start_ker
     batch.run(LAST)
 
 
+@pytest.mark.before_release
 def test_new_start_waits_for_a_guard_that_is_deleting_and_a_shutdown_deletes_too(start_kernel):
     old, new = start_kernel(), start_kernel()
     old.run(START + LAST)
@@ -211,6 +212,7 @@ def test_new_start_waits_for_a_guard_that_is_deleting_and_a_shutdown_deletes_too
     assert_nothing_is_left()
 
 
+@pytest.mark.before_release
 def test_cluster_is_deleted_at_once_without_a_guard_and_stays_after_down(start_kernel):
     kernel = start_kernel()
     kernel.run(START)
@@ -240,6 +242,7 @@ job.finish()
     assert not is_gone(server)
 
 
+@pytest.mark.before_release
 def test_cluster_under_load_outlasts_the_next_lab_and_its_kernel(start_kernel):
     first, second = start_kernel(), start_kernel()
     first.run(START + LAST)
@@ -292,6 +295,7 @@ def test_servers_of_an_unfinished_lab_stop_with_its_kernel_and_keep_their_data(s
     assert_nothing_is_left()
 
 
+@pytest.mark.before_release
 def test_servers_and_agents_survive_the_signals_of_vs_code_but_a_temporary_cluster_ends(start_kernel):
     kernel = start_kernel()
     kernel.run("import contextlib, labkit\nfrom labkit.clusters.system import processes")
@@ -378,6 +382,7 @@ def test_kept_containers_are_removed_when_the_kernel_is_killed(start_kernel):
     assert_nothing_is_left("docker")
 
 
+@pytest.mark.before_release
 @needs("docker")
 def test_example_stays_after_the_last_cell_until_its_kernel_ends(start_kernel):
     kernel = start_kernel()

@@ -104,6 +104,7 @@ def test_lab_1_runs_on_attached_servers_without_a_superuser(tmp_path):
     assert "![throughput, latency over time" in evidence
 
 
+@pytest.mark.before_release
 @pytest.mark.usefixtures("lab_data")
 def test_lab_1_on_macos_names_what_docker_adds_and_plots_only_what_it_measured(tmp_path):
     (labs := tmp_path / "notebooks/labs").mkdir(parents=True)
@@ -143,6 +144,7 @@ def read_rates(evidence):
     return {name: float(rate.replace(",", "")) for name, rate in found}
 
 
+@pytest.mark.before_release
 @pytest.mark.skipif(sys.platform != "linux", reason="embedded servers have a CPU quota only on Linux")
 @pytest.mark.usefixtures("lab_data")
 def test_hand_in_follows_ordinary_edits_of_lab_1(tmp_path):
@@ -187,6 +189,7 @@ def test_hand_in_follows_ordinary_edits_of_lab_1(tmp_path):
         assert "get-user" not in finding
 
 
+@pytest.mark.before_release
 @pytest.mark.skipif(sys.platform != "linux", reason="embedded servers have a CPU quota only on Linux")
 @pytest.mark.usefixtures("lab_data")
 def test_slow_first_query_gets_few_users_and_rounds_with_a_quota(tmp_path):

@@ -52,6 +52,7 @@ def test_parameters_are_refused_before_the_lab_starts(values, refused):
     assert [problem.partition(":")[0] for problem in raised.value.problems] == refused
 
 
+@pytest.mark.before_release
 @needs("docker")
 @pytest.mark.usefixtures("lab_data")
 def test_timeouts_on_the_example_are_a_result_that_spoils_no_later_load(tmp_path, monkeypatch):
@@ -133,6 +134,7 @@ assert re.match(r"-- \\$1 = '\\w+%', \\$2 = '\\w+%'", plans["index"]), plans
     check_hand_in(tmp_path / "out.ipynb", 1)
 
 
+@pytest.mark.before_release
 @needs("docker")
 @pytest.mark.usefixtures("lab_data")
 def test_stopped_lab_gives_the_dropped_index_and_an_unused_one_gets_no_ratio(tmp_path):

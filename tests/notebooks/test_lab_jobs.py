@@ -130,6 +130,7 @@ def test_sweep_of_the_manual_draws_a_line_for_each_workload_target_and_quota(tmp
         assert row.value == pytest.approx(stored.table().set_index("arm").loc[row.of, "requests_per_s"])
 
 
+@pytest.mark.before_release
 def test_second_job_fails_or_waits_and_a_job_with_another_name_runs_beside_the_first(start_job):
     notebook = shorten_lab(
         BY_HAND, "labkit.up(", 'primary.sql("CREATE TABLE t ()")', Job.WAIT, 'primary.sql("TABLE t")'

@@ -103,6 +103,7 @@ def export(lab, folder):
     return (folder / "lab.md").read_text(), result.stderr
 
 
+@pytest.mark.before_release
 @pytest.mark.skipif(sys.platform != "linux", reason="embedded servers have a CPU quota only on Linux")
 def test_reruns_of_lab_1(tmp_path):
     sizes = {"users": 1000, "vus": 2, "connections": 4, "duration_s": 0.5, "turns_s": 0.5}
@@ -115,6 +116,7 @@ def test_reruns_of_lab_1(tmp_path):
         assert "newer run" not in run_hand_in(tmp_path / "lab.ipynb").stderr
 
 
+@pytest.mark.before_release
 def test_reruns_of_lab_2_in_a_front_end_without_cell_ids(tmp_path):
     with open_lab(2, tmp_path, sends_ids=False, mode="async", control=False, vus=2, duration_s=0.5, lag_s=0.5) as lab:
         check_reruns(lab, FINDING, LAB_2)
@@ -167,6 +169,7 @@ def test_lab_2_reports_a_stale_promotion_and_a_failed_control_and_notices_its_re
         assert re.search(r"FIRST 1, pg2 promoted +asynchronous, pg3 promoted", lab.read_text(COUNTS))
 
 
+@pytest.mark.before_release
 def test_lab_2_raises_a_mistake_in_the_control_and_keeps_its_cluster_after_run_all(tmp_path):
     with open_lab(2, tmp_path, sends_ids=True, interactive=True, vus=2, duration_s=0) as lab:
         lab.run_range(stop=CONTROL)

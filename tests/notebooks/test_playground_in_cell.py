@@ -17,6 +17,8 @@ from jupyter_client.manager import run_kernel
 from labkit._internal import paths
 from labkit.clusters.waiting import wait_until
 
+pytestmark = pytest.mark.before_release
+
 
 def until(kernel, kind: str, holds: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
     """Return the content of the next message of type `kind` that satisfies `holds`."""

@@ -12,7 +12,7 @@ from fixtures.optional_programs import needs
 from benchmarks.jupyterlab import JupyterLab, launch_jupyterlab
 from labkit._internal.notice_records import remove_notices
 
-pytestmark = [pytest.mark.slow, needs("chromium")]
+pytestmark = [pytest.mark.before_release, pytest.mark.slow, needs("chromium")]
 START = """import os, time, labkit
 job = labkit.start_lab(5, revision=1)
 

@@ -14,6 +14,8 @@ from fixtures.run_command import command, interrupted, nodes_running, with_param
 from labkit.results.schema.trial_events import WritesResumed
 from labkit.results.store import Run, RunStore
 
+pytestmark = pytest.mark.before_release
+
 RUN_S = 150
 BEGIN_S = 90
 END_S = 60

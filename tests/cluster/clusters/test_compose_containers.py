@@ -19,7 +19,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import Declined
 from labkit.ha.failover import log_completeness
 
-pytestmark = [needs("docker"), needs("busybox"), pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.before_release, needs("docker"), needs("busybox"), pytest.mark.long, pytest.mark.timeout(600)]
 
 TAG = f"labkit-test-rebuilt-{os.getpid()}"
 

@@ -13,7 +13,13 @@ from fixtures.optional_programs import needs
 
 from labkit.clusters.system import local_ports
 
-pytestmark = [needs("docker"), pytest.mark.long, pytest.mark.timeout(900), pytest.mark.xdist_group("lab-container")]
+pytestmark = [
+    pytest.mark.before_release,
+    needs("docker"),
+    pytest.mark.long,
+    pytest.mark.timeout(900),
+    pytest.mark.xdist_group("lab-container"),
+]
 
 BACKEND = """
 import http.server, time

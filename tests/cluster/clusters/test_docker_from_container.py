@@ -11,7 +11,13 @@ from fixtures.optional_programs import needs
 from labkit.clusters.system import local_ports
 from labkit.course.labs.own_stack.example_stack import compose_example
 
-pytestmark = [needs("docker"), pytest.mark.long, pytest.mark.xdist_group("lab-container"), pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.before_release,
+    needs("docker"),
+    pytest.mark.long,
+    pytest.mark.xdist_group("lab-container"),
+    pytest.mark.timeout(900),
+]
 
 CLUSTER_SCENARIO = """
 import os, pathlib, subprocess

@@ -17,7 +17,10 @@ from labkit.clusters.providers.embedded import creation, state, stored_locations
 from labkit.clusters.system import fallback_folders, local_ports, processes, server_account, server_account_files
 from labkit.errors import ClusterError, Declined
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root runs the servers as another user")
+pytestmark = [
+    pytest.mark.before_release,
+    pytest.mark.skipif(os.geteuid() != 0, reason="only root runs the servers as another user"),
+]
 KILLED_START = """
 import os, pathlib, sys, labkit
 from labkit.clusters.providers.embedded import stored_locations

@@ -193,6 +193,7 @@ def test_only_the_profile_of_a_dependency_is_needed(tmp_path, override, profiles
     assert find_dependency_profiles(labels, {"app", "db", "cache"}) == profiles
 
 
+@pytest.mark.before_release
 @needs("docker")
 def test_printed_commands_start_and_remove_a_second_backend(tmp_path, monkeypatch, start_lab_4):
     def depend_on_profile(services):

@@ -13,7 +13,13 @@ import labkit
 from labkit.course.labs.own_stack import stack_checks
 from labkit.errors import Declined
 
-pytestmark = [needs("docker"), pytest.mark.long, pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.before_release,
+    needs("docker"),
+    pytest.mark.long,
+    pytest.mark.usefixtures("lab_data"),
+    pytest.mark.timeout(600),
+]
 
 
 def test_lab_starts_after_the_steps_of_its_first_refusal(tmp_path, monkeypatch, start_lab_4):

@@ -17,7 +17,7 @@ from labkit.analysis.frames.observed_facts import list_run_facts
 from labkit.clusters.waiting import wait_until
 from labkit.course.labs import memory_limit
 
-pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
+pytestmark = [pytest.mark.before_release, needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 
 # One row per page gives a table of 234 MiB with little WAL.
 CREATE = "CREATE TABLE pages WITH (fillfactor = 10) AS SELECT id, repeat('x', 500) FROM generate_series(0, 29999) id"

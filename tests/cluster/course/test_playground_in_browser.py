@@ -15,7 +15,7 @@ from fixtures.process_state import is_gone
 from benchmarks.diagram_driver import DiagramDriver, control_selector
 from labkit.clusters.waiting import wait_until
 
-pytestmark = [needs("chromium"), pytest.mark.long, pytest.mark.usefixtures("lab_data")]
+pytestmark = [pytest.mark.before_release, needs("chromium"), pytest.mark.long, pytest.mark.usefixtures("lab_data")]
 
 
 def number(words: str) -> int:

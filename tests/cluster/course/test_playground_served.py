@@ -16,7 +16,7 @@ from fixtures.process_state import filter_by_command, is_gone
 
 from labkit.clusters.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("lab_data")
+pytestmark = [pytest.mark.before_release, pytest.mark.usefixtures("lab_data")]
 PATHS = ("/", "/events", "/act", "/lessons/11_failover.ipynb", "/nothing")
 
 

@@ -20,7 +20,7 @@ from labkit.results.schema import LoadBlock
 QUICK = {"rounds": 1, "duration_s": 1, "warmup_s": 0.1, "vus": 8, "connections": 8}
 QUICK |= {"think_s": 0.03, "interventions_s": 0, "repeat_disturbed": 0}
 
-pytestmark = pytest.mark.usefixtures("steady")
+pytestmark = [pytest.mark.before_release, pytest.mark.usefixtures("steady")]
 
 CHECKS_SESSION_SETTINGS = """\
 -- values town from SELECT name FROM towns WHERE current_setting('client_connection_check_interval') = '500ms'

@@ -132,6 +132,7 @@ def test_lagging_replica_is_refused_until_data_loss_is_accepted(provider: Embedd
     assert f"{right} had received more" in other.explanation
 
 
+@pytest.mark.before_release
 def test_second_failover_drill_aborts_the_first_and_can_override_a_quorum_refusal(drill: FailoverDrill) -> None:
     """With ANY 1 of two replicas and one down, the quorum cannot be proven. The refusal is then overridden."""
     drill.write()
@@ -211,6 +212,7 @@ def test_sigterm_during_a_drill_fails_the_run_and_stops_the_servers(
     labkit.down(NAME, purge=True)
 
 
+@pytest.mark.before_release
 def test_sigkill_during_a_drill_ends_the_writers_and_leaves_the_run_interrupted(
     lab_data: Path, prepared_small: ClusterTemplate
 ) -> None:
@@ -234,6 +236,7 @@ def test_sigkill_during_a_drill_ends_the_writers_and_leaves_the_run_interrupted(
     labkit.down(NAME, purge=True)
 
 
+@pytest.mark.before_release
 def test_drill_restores_the_sync_replication_setting_of_an_existing_cluster(provider: EmbeddedProvider) -> None:
     cluster = provider.up(ClusterSpec(NAME))
     try:
@@ -248,6 +251,7 @@ def test_drill_restores_the_sync_replication_setting_of_an_existing_cluster(prov
         provider.down(NAME, purge=True)
 
 
+@pytest.mark.before_release
 def test_drill_continues_when_a_replica_dies_before_repoint(drill: FailoverDrill) -> None:
     for verb in ("write", "lose_primary", "survey", "decide", "preflight", "fence", "promote", "repair", "route"):
         getattr(drill, verb)()

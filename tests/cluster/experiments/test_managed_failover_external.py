@@ -22,7 +22,7 @@ from labkit.ha.managers.external_cluster import SCRATCH_TABLE, attach_cluster, c
 from labkit.results.schema import ManagedFailoverBlock, trial_events
 from labkit.results.store import Run, RunStore
 
-pytestmark = pytest.mark.usefixtures("small_clusters")
+pytestmark = [pytest.mark.before_release, pytest.mark.usefixtures("small_clusters")]
 WATCHED = {
     "manager": "external",
     "provider": "attach",

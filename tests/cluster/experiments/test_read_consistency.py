@@ -113,6 +113,7 @@ def test_policies_without_a_guarantee_show_stale_reads_from_a_lagging_replica(be
     assert seen(behind, "sticky-replica") == {"stale-own-write"}
 
 
+@pytest.mark.before_release
 def test_report_percentiles_match_the_per_request_data(behind: Run) -> None:
     right = behind.requests().query("outcome == 'ok'")
     p99_ms = right.groupby(["workload", "arm"], observed=True)["latency_ms"].quantile(0.99)
@@ -162,6 +163,7 @@ def test_lsn_token_prevents_anomalies_in_replay_pause_replica_crash_and_failover
     assert up_down.find_cluster(NAME) is not None
 
 
+@pytest.mark.before_release
 def test_policies_are_measured_with_user_scripts(servers: Cluster, tmp_path: Path) -> None:
     (tmp_path / "tables.sql").write_text("DROP TABLE IF EXISTS notes; CREATE TABLE notes (session int);")
     (tmp_path / "look.sql").write_text("SELECT count(*) FROM notes;\n-- expect rows=1\n\\sleep 20 ms\n")
@@ -222,6 +224,7 @@ def write_attach_file(cluster: Cluster, folder: Path, user: User = "admin") -> P
     return names
 
 
+@pytest.mark.before_release
 def test_attached_servers_are_measured_and_left_unchanged(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -28,6 +28,8 @@ from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.experiments.routing.runner import routing
 from labkit.loadgen.routing import replica_watcher
 
+pytestmark = pytest.mark.before_release
+
 SMALL = {"cluster": "routing", "users": 2000, "workloads": "get-user", "vus": 20, "connections": 8, "pool": 4}
 SHORT = {"block_s": 0.3, "warmup_s": 0.1, "rounds": 1, "repeat_disturbed": 0, "sample_interval_s": 1}
 QUICK = {"trials": 1, "rate": 20, "before_s": 0.5, "trouble_s": 2, "behind_s": 0.5, "after_s": 1, "timeout_s": 10}

@@ -79,6 +79,7 @@ def test_failover_without_application_names_fences_and_lowers_the_quorum(tmp_pat
         assert sorted(project.compose("ps", "--all", "--quiet").split()) == sorted(containers.split())
 
 
+@pytest.mark.before_release
 def test_quorum_proof_depends_on_no_password_time_zone_or_default_locale(tmp_path: Path) -> None:
     layout = dataclasses.replace(UNPUBLISHED, password="standby", replicas=("pgslave",))
     with running(layout, tmp_path) as project:

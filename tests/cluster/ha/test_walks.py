@@ -52,6 +52,7 @@ def test_recorded_fault_sequences_violate_no_cluster_invariant() -> None:
     assert [state for state, walk in KNOWN.items() if walk not in taken] == [], "a step could not be taken"
 
 
+@pytest.mark.before_release
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_random_fault_sequence_violates_no_cluster_invariant() -> None:

@@ -18,7 +18,7 @@ import labkit
 from labkit.clusters.waiting import wait_until
 from labkit.kit.backend.discovery import backend_location, backend_ports
 
-pytestmark = pytest.mark.usefixtures("lab_data")
+pytestmark = [pytest.mark.before_release, pytest.mark.usefixtures("lab_data")]
 USERS = pd.DataFrame({"id": [1], "first": "An", "last": "Or"})
 PROCESS = """
 import http.server, os, sys, threading, psycopg

@@ -74,6 +74,7 @@ def test_queue_inside_a_backend_is_full_in_its_turn_and_empty_in_the_others(clus
     check_figures_agree(run)
 
 
+@pytest.mark.before_release
 def test_slow_request_costs_one_user_and_a_freeze_costs_all(cluster, monkeypatch):
     models, run_block = {"slow": ServerModel(20, 0.02), "frozen": ServerModel(20, 0.02)}, PreparedLoad.run_block
 
@@ -93,6 +94,7 @@ def test_slow_request_costs_one_user_and_a_freeze_costs_all(cluster, monkeypatch
     assert frozen.measured < slow.measured / 2
 
 
+@pytest.mark.before_release
 def test_turns_begin_after_a_rare_slow_request_can_have_ended_and_at_different_phases(cluster):
     models = {
         "even": ServerModel(40, 0.1),
@@ -105,6 +107,7 @@ def test_turns_begin_after_a_rare_slow_request_can_have_ended_and_at_different_p
     assert np.diff([*sorted(phases), 1 + min(phases)]).max() < 0.4, "whole responses must round differently"
 
 
+@pytest.mark.before_release
 def test_backend_that_pauses_gets_turns_of_several_pauses(cluster, monkeypatch):
     monkeypatch.setattr(interleaved_time_slices, "MAX_TURNS", 60)
     paused = {number for number in range(10**5) if number % 300 < 10}
@@ -192,6 +195,7 @@ def test_failing_arm_is_named_and_gets_no_change_and_no_secret_is_stored(cluster
     assert not any(token.encode() in content for token in TOKENS.values() for content in stored)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("delay_s", "options", "reason"), [(0.001, {"rate": 50}, "rate"), (0.3, {"vus": 2}, "too long")]
 )

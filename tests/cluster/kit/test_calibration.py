@@ -8,6 +8,8 @@ import labkit
 from labkit.clusters.waiting import wait_until
 from labkit.results.schema import CLIENT_TIMEOUT_SQLSTATES
 
+pytestmark = pytest.mark.before_release
+
 
 def create_http_request(port):
     return labkit.http(f"http://127.0.0.1:{port}").get("/")

@@ -53,6 +53,7 @@ def test_backend_at_its_cpu_limit_is_measured_and_named(project: Project) -> Non
     assert "backend (container)" in run.report().read_text()
 
 
+@pytest.mark.before_release
 def test_second_container_of_the_backend_is_measured_and_named_for_its_own_arm(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +100,7 @@ def _is_measured(run: Run) -> bool:
     return failures == recoveries
 
 
+@pytest.mark.before_release
 def test_recreated_container_keeps_its_line(project: Project) -> None:
     stack = labkit.compose(project.name)
     with labkit.record(stack) as recording:

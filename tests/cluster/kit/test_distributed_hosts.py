@@ -14,6 +14,8 @@ from subprocesses import steady_generator
 import labkit
 from labkit._internal import paths
 
+pytestmark = pytest.mark.before_release
+
 HOSTS = {name: f"10.99.0.{n}" for n, name in enumerate(("servers", "scheduler", "worker1", "worker2", "client"), 1)}
 SLOW = "duration_s=5, think_s=1"
 ACCEPT_LATE_SHARDS = f"""

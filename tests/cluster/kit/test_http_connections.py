@@ -21,6 +21,8 @@ from labkit.loadgen.generator.connections import BUSY
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.generator.transports import create_transport
 
+pytestmark = pytest.mark.before_release
+
 
 def get(port):
     return labkit.http(f"http://127.0.0.1:{port}").get("/")

@@ -96,6 +96,7 @@ def test_default_run_interleaves_arms_records_all_metrics_and_skips_an_impossibl
             assert set(found.get_group((node, metric))["arm"]) == {PRIMARY_ONLY, REPLICAS}
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("statement", "more", "reason"),
     [
@@ -129,6 +130,7 @@ def test_failed_requests_in_interleaved_time_slices_are_counted(tmp_path, steady
     assert "division by zero" in run.problem
 
 
+@pytest.mark.before_release
 def test_stall_in_a_turn_counts_as_measured_time_and_as_the_latency_of_every_user(cluster, steady, monkeypatch):
     steady.never_skip_turns()
     run_block, replica = PreparedLoad.run_block, cluster.node("pg2")
@@ -155,6 +157,7 @@ def test_stall_in_a_turn_counts_as_measured_time_and_as_the_latency_of_every_use
     assert labkit.frames.faults(run).query("arm == 'replicas'")["what"].tolist() == ["freeze pg2", "resume pg2"]
 
 
+@pytest.mark.before_release
 def test_lead_in_outlasts_a_rare_slow_statement(cluster, steady, monkeypatch):
     monkeypatch.setattr(interleaved_time_slices, "_MIN_REQUESTS_PER_TURN", 1)
     steady.never_skip_turns()
@@ -164,6 +167,7 @@ def test_lead_in_outlasts_a_rare_slow_statement(cluster, steady, monkeypatch):
     assert all(block.batch is not None and block.warm_until_ns - block.from_ns >= 0.3e9 for block in run.blocks)
 
 
+@pytest.mark.before_release
 def test_turns_that_start_late_have_cpu_figures(cluster, steady, monkeypatch):
     steady.never_skip_turns()
     submit_job = GeneratorPool.submit_job

@@ -9,7 +9,10 @@ from fixtures.read_findings import describe_comparisons
 
 import labkit
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="CPU use is attributed to programs only on Linux")
+pytestmark = [
+    pytest.mark.before_release,
+    pytest.mark.skipif(sys.platform != "linux", reason="CPU use is attributed to programs only on Linux"),
+]
 BUSY = "SELECT count(*) FROM generate_series(1, 20000)"
 TARGETS = {"primary only": "primary", "replicas": "replicas"}
 CORES = psutil.cpu_count()

@@ -13,7 +13,7 @@ from labkit.kit import login_renewal
 from labkit.kit.arguments import validate_load_test
 from labkit.kit.backend.waiting import wait_for_backend
 
-pytestmark = pytest.mark.usefixtures("lab_data")
+pytestmark = [pytest.mark.before_release, pytest.mark.usefixtures("lab_data")]
 BRIEF = {"rate": 50, "duration_s": 0.5, "warmup_s": 0}
 
 

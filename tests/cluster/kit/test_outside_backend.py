@@ -25,7 +25,7 @@ from labkit.kit.measuring.outside_backend import find_outside_backend
 from labkit.metrics.backend_process_probe import BackendProcessProbe
 from tests.fixtures.compose_stacks import AWKWARD, READY_S, running
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("outside-backend")]
+pytestmark = [pytest.mark.before_release, pytest.mark.slow, pytest.mark.xdist_group("outside-backend")]
 
 # The independent readings: a request costs 20 ms on the worker's own CPU clock, and the worker holds 200 MB.
 REQUEST_CPU_S, HELD_BYTES = 0.02, 200_000_000

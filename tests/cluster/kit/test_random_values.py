@@ -13,6 +13,8 @@ from labkit.clusters.waiting import wait_until
 from labkit.kit import arguments
 from labkit.kit.arguments import choose_random_seed
 
+pytestmark = pytest.mark.before_release
+
 BRIEF = {"vus": 1, "think_s": 0.01, "duration_s": 0.5, "warmup_s": 0}
 
 

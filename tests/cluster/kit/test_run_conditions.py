@@ -13,7 +13,7 @@ from labkit.course.hand_in.repeated_warnings import remove_repeated_warnings
 from labkit.course.labs import lab_report
 from tests.fixtures.compose_stacks import AWKWARD, running
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.before_release, pytest.mark.slow]
 CGROUP_MEMORY = "cd /sys/fs/cgroup; cat memory.max 2>/dev/null || cat memory/memory.limit_in_bytes"
 
 

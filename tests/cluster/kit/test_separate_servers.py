@@ -13,6 +13,7 @@ import labkit
 from labkit.clusters.waiting import wait_until
 
 pytestmark = [
+    pytest.mark.before_release,
     pytest.mark.needs("docker"),
     pytest.mark.slow,
     pytest.mark.usefixtures("docker_engine", "lab_data"),

@@ -73,6 +73,7 @@ def test_generators_count_as_the_server_does_and_all_measure_the_stall_of_one(cl
     assert all(8 <= arm.solo_readings[primary.name]["connections"] < 16 for arm in arms)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("processes", [2, 4])
 @pytest.mark.parametrize("ending", [KeyboardInterrupt, labkit.LoadError], ids=["interrupt", "dead generator"])
 def test_turn_that_is_cut_off_keeps_earlier_turns_and_leaves_nothing_running(cluster, monkeypatch, processes, ending):

@@ -122,6 +122,7 @@ def check_failure_is_named_once(run, kind="InjectedFailure"):
     assert kind in warning
 
 
+@pytest.mark.before_release
 @pytest.mark.timeout(600)
 def test_each_reading_fails_from_the_start(lab, undisturbed):
     for reading, series in undisturbed[1].items():
@@ -213,6 +214,7 @@ def raise_engine_error(*_, **__):
     raise docker.errors.APIError(TEXT, explanation=TEXT)
 
 
+@pytest.mark.before_release
 @needs("docker")
 @pytest.mark.parametrize("is_from_start", [True, False], ids=["start", "middle"])
 @pytest.mark.parametrize(
@@ -265,6 +267,7 @@ def test_dockers_statistics_and_events_fail(stack, monkeypatch, request_name, ra
         assert "postgres-exporter" not in list_idle_containers([load.run])
 
 
+@pytest.mark.before_release
 @needs("docker")
 def test_a_container_whose_statistics_hang_was_not_down(stack, monkeypatch):
     async def hang(_):
@@ -277,6 +280,7 @@ def test_a_container_whose_statistics_hang_was_not_down(stack, monkeypatch):
     assert "postgres-exporter" not in list_idle_containers([run])
 
 
+@pytest.mark.before_release
 @needs("docker")
 @pytest.mark.parametrize("method", ["read_limits", "find_separate_kernel"])
 def test_failed_reading_before_the_load_is_named(stack, monkeypatch, method):

@@ -8,7 +8,7 @@ from fixtures.optional_programs import needs
 import labkit
 from labkit.metrics import sampler
 
-pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
+pytestmark = [pytest.mark.before_release, needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 
 
 def measure_cpu(cluster):

@@ -21,7 +21,12 @@ from labkit.clusters.system import local_ports
 from labkit.course import outline
 from labkit.results.run_selection import open_run
 
-pytestmark = [needs("docker"), pytest.mark.xdist_group("lab-container"), pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.before_release,
+    needs("docker"),
+    pytest.mark.xdist_group("lab-container"),
+    pytest.mark.timeout(900),
+]
 
 START_LOAD = """
 import labkit

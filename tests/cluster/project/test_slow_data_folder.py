@@ -6,7 +6,12 @@ import pytest
 import yaml
 from fixtures.optional_programs import needs
 
-pytestmark = [needs("docker"), pytest.mark.xdist_group("lab-container"), pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.before_release,
+    needs("docker"),
+    pytest.mark.xdist_group("lab-container"),
+    pytest.mark.timeout(900),
+]
 
 DELAY_WRITES_TO_THE_CLONE = """
 import os, time

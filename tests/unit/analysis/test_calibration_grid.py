@@ -51,6 +51,7 @@ def check_cell(folder, protocol, load, state, mode, seed=0, warmup_s=0.5, stall_
     return run
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("state", STATES)
 @pytest.mark.parametrize("load", LOADS)
 @pytest.mark.parametrize("protocol", CONNECTIONS)

@@ -42,6 +42,7 @@ def notes_of(runs, **options):
     return " ".join(labkit.tables.side_by_side(runs, **options).attrs["notes"])
 
 
+@pytest.mark.before_release
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("seed", range(6))
 def test_table_and_compare_agree_on_unpaired_lists(measure, seed):

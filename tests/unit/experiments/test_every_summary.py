@@ -110,6 +110,7 @@ def test_inconclusive_summary_counts_the_rows_that_it_omits(make_run, monkeypatc
     assert (answer.says, answer.rows_note) == ("Inconclusive.", f"The summary lists 1 of 2 {noun}.")
 
 
+@pytest.mark.before_release
 @EVERY_EXPERIMENT
 def test_interrupted_run_is_marked_invalid_and_still_summarized(tmp_path: Path, experiment: str) -> None:
     whole = sample_of(experiment)
@@ -128,6 +129,7 @@ def test_interrupted_run_is_marked_invalid_and_still_summarized(tmp_path: Path, 
         run_answers.build_answer(RunStore(tmp_path).create(experiment, dict(whole.parameters)))
 
 
+@pytest.mark.before_release
 @shares_samples
 @EVERY_EXPERIMENT
 def test_cpu_use_by_other_programs_adds_a_warning_and_changes_no_count(experiment: str) -> None:

@@ -10,6 +10,8 @@ from labkit.analysis.summaries.run_comparison import build_comparison_chart, sum
 from labkit.experiments.imported.log_import import import_logs
 from labkit.results.schema.answer import KeyFigure
 
+pytestmark = pytest.mark.before_release
+
 
 def test_long_labels_stay_distinct(tmp_path, monkeypatch):
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))

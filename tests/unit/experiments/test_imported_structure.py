@@ -18,7 +18,7 @@ import labkit
 from labkit._internal import paths, text_decoding
 from labkit.experiments.imported.log_import import import_logs, read_log
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.before_release, pytest.mark.slow]
 
 MS = 1_800_000_000_000
 HEADER = "timeStamp,elapsed,label,responseCode,responseMessage,threadName,success,failureMessage,IdleTime"

@@ -19,7 +19,7 @@ from labkit.cli import main
 from labkit.experiments.imported import findings, run_writer
 from labkit.experiments.imported.log_import import import_logs
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.before_release, pytest.mark.slow]
 
 METRICS = {"requests/s": "requests_per_s", "mean, ms": "mean_ms", "p50, ms": "p50_ms", "p99, ms": "p99_ms"}
 FORMATS = {

@@ -92,6 +92,7 @@ def original(tmp_path: Path) -> Path:
     return create_clone(tmp_path.resolve() / "original")
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("target", "arguments"),
     [("report", "run read-scaling"), ("lab", "lab"), ("site", "site"), ("clean", "down --all --purge")],
@@ -111,6 +112,7 @@ def test_copy_made_of_hard_links_leaves_the_original_unchanged(original):
     assert list_files(original) == before
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("name", ["home work", "Ann's (2) $work", "домашка", "long" * 40])
 def test_renamed_clone_keeps_its_packages_and_can_be_moved_back(original, name):
     folder = original
@@ -164,6 +166,7 @@ def test_environment_without_a_working_python_is_rebuilt_and_added_packages_are_
     assert list_files(original) == before
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("has_python", [True, False])
 @pytest.mark.parametrize("goals", ["clean install", "-j2 clean install-dev", "install clean install"])
 def test_goal_after_clean_gets_a_new_environment(original, goals, has_python):
@@ -205,6 +208,7 @@ def in_icloud(original: Path) -> Path:
     return original
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     "command",
     [
