@@ -147,8 +147,8 @@ assert [run.id for run in (*stored[0]["after"], *stored[1].values(), *stored[2].
     # JupyterLab hides a cell's outputs after the 50th. Each of the two experiments needs room for
     # its live chart and for three notices about a student's stack, each of which has an invisible record.
     assert max(map(count_outputs_in_jupyterlab, executed.cells)) <= 50 - 2 * (1 + 3 * 2)
-    assert "With all replicas disconnected" in finding
-    assert "asynchronous commits went on, and synchronous commits stopped" in finding
+    assert "With the replicas disconnected" in finding
+    assert "Asynchronous commits went on, and synchronous commits stopped" in finding
     rates = collected.query("measure == 'requests/s'").set_index("series")["value"].map(format_number)
     for query in ("get-user", "search-users"):
         before, after = rates[f"{query}, before"], rates[f"{query}, after"]

@@ -245,6 +245,7 @@ class FailoverLab(_LabThatKills):
     setup_parameters = ("provider", "mode")
     load_options: ClassVar = {"writes": ("vus",)}
     variables_changed_by_load = ("replicas",)
+    supported_revisions = (1, 2)
 
     cluster_name: str = "lab-quorum-failover"
     mode: Literal["ANY 1", "FIRST 1", "async"] = "ANY 1"

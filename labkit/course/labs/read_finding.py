@@ -61,9 +61,10 @@ def describe_reads(runs: NamedRuns, *, can_limit_cpu: bool = True) -> Finding:
     if not main:
         main, with_quota = with_quota, []
     limits = {move.name: limit for move in main if (limit := _find_limit(move))}
-    if generator_limit := read_sentences.describe_generator_limit(limits):
-        answer[1:] = [generator_limit]
-    lines = _describe_moves(main, read_sentences.describe_each_limit(limits), is_named=is_named)
+    limit_sentences = [read_sentences.describe_generator_limit(limits), read_sentences.describe_each_limit(limits)]
+    if limit_sentences[0] and len(answer) == 1:  # The answer has room for two sentences.
+        answer.append(limit_sentences.pop(0))
+    lines = _describe_moves(main, " ".join(filter(None, limit_sentences)), is_named=is_named)
     lines[QUOTA_LABEL] = " ".join(_describe_quota(move, is_named=len(with_quota) > 1) for move in with_quota)
     lines["Not measured"] = measured_metrics.describe_skipped(main[0].before.run, lacks_quota=not can_limit_cpu)
     return Finding(" ".join(answer), {label: text for label, text in lines.items() if text})

@@ -34,11 +34,22 @@ def list_answer_sentences(moves: Sequence[ReadMove], with_quota: Sequence[ReadMo
     if not (moves and is_throughput and _have_moved(moves)):
         speed = _describe_speed(rows, has_quota=not moves, is_named=is_named)
         return [*speed, describe_move(main, is_named=is_named)]
+    return _describe_throughput_after_move(moves, quota_gains, is_named=is_named)
 
+
+def _describe_throughput_after_move(
+    moves: Sequence[ReadMove], quota_gains: Sequence[KeyFigure], *, is_named: bool
+) -> list[str]:
+    rows = [move.compare("requests_per_s") for move in moves]
     gains, losses = _select("better", rows), _select("worse", rows)
     if gains:
         answer = f"{_MOVED}, and served more of them: {_list_amounts(gains, is_named=is_named)}."
-        return [answer, f"They served {_list_amounts(losses, is_named=True)}."] if losses else [answer]
+        if losses:
+            return [answer, f"They served {_list_amounts(losses, is_named=True)}."]
+        if quota_gains:
+            amounts = _list_amounts(quota_gains, is_named=is_named)
+            return [answer, f"With a CPU quota for each server, they served {amounts}."]
+        return [answer]
     if any(row.low is None for row in rows):  # "Not significantly more" needs a confidence interval.
         return [describe_move(moves, is_named=is_named)]
     if quota_gains:

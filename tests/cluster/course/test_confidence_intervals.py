@@ -57,7 +57,7 @@ def test_pairs_alternate_with_one_move_each_and_a_fixed_order_is_named(lab_4, st
     names = lab_4.start(ONE_QUERY, repeats=3)
     stack_checks.check_moves_are_possible(stack, names)  # no commands are needed
     run_loads(names)
-    assert "may be drift" in show_finding(names)
+    assert "may be noise" in show_finding(names)
     run_cell(PAIRS, names)
     assert list_ids(lab_4.start()["runs"]) == list_ids(names["runs"])
     reads = compare_reads(names["runs"])
@@ -66,7 +66,7 @@ def test_pairs_alternate_with_one_move_each_and_a_fixed_order_is_named(lab_4, st
     assert [name.removeprefix("get-user, ") for _, name in started] == order
     assert lab_4.moves == ["replicas", "primary", "replicas"]
     assert "both orders" in tabulate(reads)
-    assert "drift" not in show_finding(names)
+    assert not re.search("drift|noise", show_finding(names))
 
     first, second, third = reads.pairs
     in_fixed_order = ReadComparison([first, {"before": second["after"], "after": second["before"]}, third])

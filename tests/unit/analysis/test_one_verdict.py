@@ -187,6 +187,12 @@ def test_answer_names_a_significant_gain_under_a_quota_for_any_query(measure_arm
     assert re.search(r"“unclear”.* not change significantly: .* CI .*“limited”.* rose from", lines["With a CPU quota"])
 
 
+@pytest.mark.usefixtures("moved")
+def test_slight_gain_on_shared_cores_does_not_hide_the_gain_under_a_quota(measure_arms):
+    answer, _ = describe_lab_1({"shared": measure_arms("slight gain"), "limited": measure_arms("gain", node_cpus=0.25)})
+    assert re.search(r": \d % more\. With a CPU quota for each server, they served ", answer)
+
+
 def test_answer_names_the_quota_if_every_load_had_one(measure_arms):
     answer, _ = describe_lab_1({QUERIES[0]: measure_arms("gain", node_cpus=0.25)})
     assert answer.startswith("With the replicas and a CPU quota for each server, throughput changed by +")

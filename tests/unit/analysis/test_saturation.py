@@ -116,7 +116,7 @@ def test_findings_name_labkit_first_and_each_workloads_limit_and_cut_no_result(m
     text = " ".join(lab_report.build_finding(sentences, runs).data["text/plain"].split())
     assert len(sentences) > 4
     assert "“failed” is not valid" in text
-    assert "With 0.25 cores per server" in text
+    assert "At 0.25 cores for each server" in text
     assert all(sentence in text for sentence in sentences)
 
 

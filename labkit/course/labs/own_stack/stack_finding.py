@@ -60,7 +60,8 @@ def build_finding(
     lines = limit | lines if limits.has_failure_cause or limits.is_labkit_a_limit else lines | limit
     if with_quota:
         lines[QUOTA_LABEL] = describe_quota_comparison(with_quota)
-        if not (of_reads and reads.is_one_pair):  # Otherwise, the line on throughput has said so.
+        is_noise_named = bool(of_reads) and reads.is_one_pair  # by the line on throughput
+        if not is_noise_named and not any(run.answer.problems for run in with_quota.values()):
             lines[QUOTA_LABEL] += f" This {ONE_PAIR_MAY_BE_NOISE}"
     else:
         lines["CPU quota"] = why_no_quota
