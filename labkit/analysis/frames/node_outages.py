@@ -207,9 +207,11 @@ def _measure_downtime(run: Run, block: LoadBlock, tenure: Tenure, span: _Unreach
     gap = service.find_longest_gap(span.node, from_ns, to_ns)
     should_serve = span.node in {*block.connections, *service.successes} or span.node not in block.nodes
     # Decide whether the node was certainly down, not just slow: the sampler's query failed without a timeout, and
-    # either a request failed too or the node stayed unreachable beyond the end of the block.
+    # the load was affected too, or the node stayed unreachable beyond the end of the block. A routing policy such as
+    # least-in-flight may avoid a node without a failed request.
     outlasts_block = span.noticed_ns <= block.to_ns < span.to_ns - _PROBE_TIMEOUT_NS
-    is_certain = not span.timed_out and (outlasts_block or service.has_failure(span.node, from_ns, to_ns))
+    has_affected_load = service.has_failure(span.node, from_ns, to_ns) or service.was_avoided(span.node, gap)
+    is_certain = not span.timed_out and (outlasts_block or has_affected_load)
     if not should_serve or gap.length_ns < (MIN_GAP_NS if is_certain else _PROBE_TIMEOUT_NS):
         return None
     # A short gap without errors may be the normal pause between two requests, so it does not date the outage.

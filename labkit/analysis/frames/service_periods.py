@@ -19,6 +19,7 @@ from labkit.results.store import Run
 
 MIN_GAP_NS = 50_000_000
 """A shorter gap between responses is too short for a server restart."""
+_MIN_GAP_IN_PAUSES = 3  # If two nodes alternate, the normal gap of one holds two pauses of the other.
 _MIN_SENT_BYTES_PER_S = 1000  # more than keepalives and attempts to reconnect
 _SAMPLE_MARGIN_NS = 750_000_000  # a node may have stopped early in its last active sampling interval
 
@@ -66,6 +67,12 @@ class BlockService:
         starts, ends = np.append(from_ns, periods[:, 1]), np.append(periods[:, 0], to_ns)
         longest = (ends - starts).argmax()
         return Gap(int(starts[longest]), int(ends[longest]))
+
+    def was_avoided(self, node: str, gap: Gap) -> bool:
+        """Return whether another node kept responding during a gap of `node`, which was therefore no normal pause."""
+        others = (other for other in self.successes if other != node)
+        pauses = (self.find_longest_gap(other, gap.from_ns, gap.to_ns) for other in others)
+        return any(_MIN_GAP_IN_PAUSES * pause.length_ns < gap.length_ns for pause in pauses)
 
     def has_failure(self, node: str, from_ns: int, to_ns: int) -> bool:
         """Return whether a request to `node` failed between `from_ns` and `to_ns`."""

@@ -13,7 +13,7 @@ from fixtures.synthetic_runs import SECOND, requests
 from labkit._internal.names import API
 from labkit.analysis.frames.node_outages import find_outages
 from labkit.results import layout
-from labkit.results.schema.events import KeyedWritesTarget, ProbeFailed
+from labkit.results.schema.events import KeyedWritesTarget, ProbeFailed, ProbeRecovered
 from labkit.results.store import Run, RunStore
 
 pytestmark = pytest.mark.slow
@@ -62,3 +62,21 @@ def test_slow_node_is_down_once_it_stops_serving(tmp_path: Path, load: str, faul
     assert [outage.down_s for outage in find_outages(run)] == [pytest.approx(10, abs=1)]
     assert set(run.resources().query("second < 10")["role"]) == {"primary"}
     assert set(run.resources().query("second > 12")["role"]) == {"down"}
+
+
+@pytest.mark.parametrize(("per_s", "down_s", "is_outage"), [(1000, 0.8, True), (1000, 0, False), (4, 0, False)])
+def test_short_outage_counts_if_the_routing_avoided_the_node_without_an_error(tmp_path, per_s, down_s, is_outage):
+    """Without an outage, only the sampler's session has ended."""
+    run = RunStore(tmp_path).create("load-test", {}, nodes=[a_server(name, "replica") for name in ("pg2", "pg3")])
+    start_ns = np.arange(10 * per_s) * SECOND // per_s
+    nodes = np.arange(len(start_ns), dtype=np.int32) % 2
+    nodes[(start_ns >= 4.9 * SECOND) & (start_ns < (4.9 + down_s) * SECOND)] = 0
+    with run.open_table_writer("ops", f"{layout.block_prefix(0)}load") as ops:
+        ops.write(requests(0, start_ns, 1_000_000, start_ns < 0, node=(nodes, ["pg2", "pg3"])))
+    failure = ProbeFailed(node="pg3", probe="server", reason="server closed the connection", t_ns=5 * SECOND)
+    recovery = ProbeRecovered(node="pg3", probe="server", t_ns=6 * SECOND)
+    (run.path / "events.jsonl").write_text(f"{failure.model_dump_json()}\n{recovery.model_dump_json()}\n", "utf-8")
+    pools = {"connections": {"pg2": 2, "pg3": 2}, "nodes": ["pg2", "pg3"]}
+    run.update(blocks=[a_load(to_ns=10 * SECOND, requests=len(start_ns), **pools)])
+    run.set_status("complete")
+    assert [outage.node for outage in find_outages(run)] == (["pg3"] if is_outage else [])
