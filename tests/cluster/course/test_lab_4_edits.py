@@ -118,7 +118,7 @@ def test_lone_primary_is_measured_and_its_loads_are_kept_once_replicas_serve_the
     assert list_ids(names["runs"]) == list_ids(first["runs"])
     assert SERIES_NAMES[names["runs"]["before"][0].label] == "before"
     run_cell(LATER_LOADS, names)
-    assert "Each query had 1 pair of loads, with 4 users." in (finding := show_finding(names))
+    assert "Each query had 1 pair of loads, with 4 users" in (finding := show_finding(names))
     assert finding.count("may be noise") == 1
 
 

@@ -79,7 +79,7 @@ def test_a_kill_after_a_slow_commit_shows_that_synchronous_commits_stopped():
             wait_for_stored_sample(old)
             old.kill()
     (sentence,) = _describe_isolated_commits({"ANY 1": writes.run})
-    assert "synchronous commits stopped" in sentence
+    assert sentence == "Synchronous commits stopped."
 
 
 def test_a_kill_without_a_waiting_commit_proves_nothing_if_the_waits_were_sampled(monkeypatch):

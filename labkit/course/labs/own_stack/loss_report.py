@@ -60,7 +60,7 @@ def answer_losses(kills: Mapping[str, Run], modes: Sequence[str], since: str) ->
     """Give each audit's figures in one sentence. A kill that began before the UTC time `since` is a separate run."""
     if not (audited := select_audited(kills, modes)):
         return "No kill has a result."
-    losses = []
+    losses: list[str] = []
     for mode, run in audited.items():
         unit = "" if losses else " acknowledged rows"
         losses.append(_describe_loss(run, mode, unit, is_separate=get_start(run) < since))
