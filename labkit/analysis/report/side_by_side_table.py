@@ -251,7 +251,7 @@ def _describe_intervals(rows: Sequence[_Row]) -> list[_Note]:
     if kinds := dict.fromkeys(change.kind for change in changes if change.kind):
         sources = ", or from ".join(kind.value for kind in kinds)
         return [_Note(f"Parentheses hold the 95 % confidence interval of a change. It comes from {sources}.", "CI")]
-    return [_Note("These changes have no confidence interval, so small ones may be noise.")] if changes else []
+    return [_Note("These changes have no confidence interval, so they may be noise.")] if changes else []
 
 
 def _describe_baseline(groups: Sequence[LoadGroup]) -> list[str]:

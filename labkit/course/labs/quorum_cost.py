@@ -96,7 +96,8 @@ def describe_cost(cost: QuorumCost) -> str:
     """Return the finding's sentences on the latency and the throughput."""
     if cost.latency.change is None or cost.throughput.change is None:
         return f"The cost of `{cost.mode}` is unknown. {explain_no_interval(cost.pairs, 'pair')}"
-    return f"With `{cost.mode}`, {_describe_latency(cost.latency)}. {_describe_throughput(cost.throughput)}."
+    latency, throughput = _describe_latency(cost.latency), _describe_throughput(cost.throughput)
+    return f"A separate load alternated both modes. With `{cost.mode}`, {latency}. {throughput}."
 
 
 def _describe_latency(row: KeyFigure) -> str:
