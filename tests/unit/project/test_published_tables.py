@@ -45,7 +45,7 @@ def test_readme_gain_from_replicas_matches_the_reference_data_and_its_chart():
     (change,) = read_reference_csv("report-comparisons", workload="get-user, 0.25 CPU each", metric="requests_per_s")[
         "relative"
     ]
-    (charted,) = re.findall(r"served ([\d.]+) times as many get-user reads", EXAMPLE_REPORT)
+    (charted,) = re.findall(r"get-user rose from .*?: ([\d.]+) times as many", EXAMPLE_REPORT)
     assert [1 + change, float(charted)] == pytest.approx([2, 2], abs=0.2)
     assert f"{1 + change:.2f} times as many reads" in RESULTS
     (row,) = (line for line in README.splitlines() if "about twice as many reads" in line)
