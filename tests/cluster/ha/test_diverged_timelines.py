@@ -220,6 +220,10 @@ def test_diverged_replica_has_no_lag_gets_no_reads_and_never_catches_up(make_clu
 def test_timeline_is_read_while_restore_command_replaces_the_only_segment(make_cluster: MakeCluster) -> None:
     _, replica = make_cluster(replicas=1).nodes
     replica.disconnect()
+    # The startup process reopens the segment at each attempt to reconnect, and panics if it is missing.
+    replica.sql("SELECT pg_wal_replay_pause()")
+    state = "SELECT pg_get_wal_replay_pause_state() AS state"
+    wait_until(lambda: replica.sql(state)["state"].item() == "paused", 20, "replay to pause")
     folder = Path(replica.control.data_directory_path, "pg_wal")
     with replica.session() as connection:
 
