@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from labkit._internal import paths
-from labkit.course.labs.own_stack.example_stack import example_stack_folder
+from labkit.labs.own_stack.example_stack import example_stack_folder
 
 IMAGE_NAMES = ("side_by_side", "own_stack")
 """The figure of each program, in the README's order."""

@@ -17,12 +17,12 @@ from generate.docstrings import convert_to_markdown
 from generate.markdown import format_heading_link
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.containers import ServiceContainer
-from labkit.course.labs.control_experiment import ControlExperiment
-from labkit.course.labs.index_job import IndexJob
-from labkit.course.labs.lab_job import LabJob
-from labkit.course.labs.own_stack.homework_job import HomeworkJob
-from labkit.course.labs.own_stack.stack_job import StackJob
 from labkit.kit.http_api import ApiRequest, ApiResponse, HttpApi
+from labkit.labs.control_experiment import ControlExperiment
+from labkit.labs.index_job import IndexJob
+from labkit.labs.lab_job import LabJob
+from labkit.labs.own_stack.homework_job import HomeworkJob
+from labkit.labs.own_stack.stack_job import StackJob
 
 
 @dataclass(frozen=True)

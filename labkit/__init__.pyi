@@ -22,7 +22,6 @@ from .clusters.providers.compose.cluster import ComposeCluster as ComposeCluster
 from .clusters.providers.compose.containers import ServiceContainer as ServiceContainer
 from .clusters.providers.compose.discovery import compose as compose
 from .course.exercises.ui.notebook_api import exercises as exercises
-from .course.labs.lab_start import start_lab as start_lab
 from .course.playground.ui.entry_point import playground as playground
 from .course.runtime.entry_point import lesson as lesson
 from .errors import BadInput as BadInput
@@ -97,6 +96,7 @@ from .kit.temporary.cluster import TemporaryCluster as TemporaryCluster
 from .kit.temporary.factory import cluster as cluster
 from .kit.up_down import down as down
 from .kit.up_down import up as up
+from .labs.lab_start import start_lab as start_lab
 from .loadgen.dataset import DatasetSpec as DatasetSpec
 from .results.run_selection import open_run as open_run
 from .results.schema.answer import Answer as Answer

@@ -15,8 +15,8 @@ from labkit._internal.missing_packages import NEEDS_POSIX
 from labkit._internal.number_formatting import format_names_or_count
 from labkit.cli import section_anchors
 from labkit.course import outline
-from labkit.course.labs.own_stack.example_stack import copy_example_stack
 from labkit.errors import BadInput, LabkitError
+from labkit.labs.own_stack.example_stack import copy_example_stack
 
 _FIRST_LAB = f"{paths.LABS}/{outline.LABS[0]}"
 

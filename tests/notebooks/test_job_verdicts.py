@@ -7,10 +7,10 @@ import pytest
 from fixtures.synthetic_runs import Recipe, build
 
 import labkit
-from labkit.course.labs.lab_job import LabJob
-from labkit.course.labs.lab_parameters import LAB_PARAMETERS
 from labkit.course.runtime.lesson_session import LessonSession
 from labkit.kit.measuring import notebook_runs
+from labkit.labs.lab_job import LabJob
+from labkit.labs.lab_parameters import LAB_PARAMETERS
 from labkit.results.schema.interleaved_time_slices import InterleavedResult
 
 

@@ -19,7 +19,7 @@ from labkit.clusters import providers, reservation
 from labkit.clusters.system import processes
 from labkit.clusters.waiting import wait_until
 from labkit.course import outline
-from labkit.course.labs.own_stack import example_stack
+from labkit.labs.own_stack import example_stack
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
 
@@ -263,7 +263,7 @@ def test_cluster_under_load_outlasts_the_next_lab_and_its_kernel(start_kernel):
 def test_cluster_that_up_has_claimed_outlasts_the_next_lab_and_its_kernel(start_kernel):
     kernel = start_kernel()
     kernel.run(START + LAST)
-    kernel.run("from labkit.course.labs import lab_reservation\nlab_reservation.has_default_name = lambda p: True")
+    kernel.run("from labkit.labs import lab_reservation\nlab_reservation.has_default_name = lambda p: True")
     server = find_server()
     assert "outlives the lab's kernel" in invoke("up", "--name", NAME, "--replicas", "0").output
     assert "may hold data of yours" in kernel.run(START, expected="error")
@@ -349,7 +349,7 @@ def test_example_of_an_unfinished_lab_4_ends_with_its_kernel_unless_another_has_
     kernel.run(
         f"""{read_parameters(4)}
 import labkit
-from labkit.course.labs.own_stack.example_stack import compose_example
+from labkit.labs.own_stack.example_stack import compose_example
 cluster_name = {NAME!r}
 job = labkit.start_lab(4, revision=3)
 compose_example(cluster_name, {up!r}, USERS="50")
@@ -389,7 +389,7 @@ def test_example_stays_after_the_last_cell_until_its_kernel_ends(start_kernel):
     kernel.run(
         f"""{read_parameters(6)}
 import labkit
-from labkit.course.labs.own_stack.example_stack import compose_example
+from labkit.labs.own_stack.example_stack import compose_example
 cluster_name = {NAME!r}
 job = labkit.start_lab(6, revision=2)
 compose_example(cluster_name, "up --detach db-primary", USERS="50")

@@ -12,7 +12,7 @@ from fixtures.optional_programs import needs
 import labkit
 from benchmarks.jupyterlab import launch_jupyterlab
 from labkit.clusters.waiting import wait_until
-from labkit.course.labs.own_stack.example_stack import compose_example
+from labkit.labs.own_stack.example_stack import compose_example
 
 pytestmark = [
     pytest.mark.before_release,

@@ -17,8 +17,8 @@ from nbclient.exceptions import CellExecutionError
 import labkit
 from labkit.clusters.system import local_ports
 from labkit.course.hand_in.outdated import describe_outdated_cells
-from labkit.course.labs.lab_parameters import IndexLab
-from labkit.course.labs.own_stack.example_stack import example_stack_folder
+from labkit.labs.lab_parameters import IndexLab
+from labkit.labs.own_stack.example_stack import example_stack_folder
 
 pytestmark = pytest.mark.timeout(HANG_DEADLINE_S + 300)
 

@@ -20,7 +20,7 @@ import labkit
 from labkit.clusters import providers
 from labkit.clusters.waiting import wait_until
 from labkit.course import outline
-from labkit.course.labs.own_stack import example_stack
+from labkit.labs.own_stack import example_stack
 
 READ_REPLICAS, FAILOVER, _, OWN_STACK, BY_HAND, *_ = outline.list_lab_notebooks()
 DEADLINE_S = 240

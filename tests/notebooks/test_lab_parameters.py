@@ -6,8 +6,8 @@ import pytest
 import labkit
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.course import outline
-from labkit.course.labs.lab_parameters import LAB_PARAMETERS
 from labkit.kit.parameters.notebook_parameters import read_literal_assignments
+from labkit.labs.lab_parameters import LAB_PARAMETERS
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("lab_data")]
 

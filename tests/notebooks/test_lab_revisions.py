@@ -9,9 +9,9 @@ from releases import labs
 import labkit
 from generate.saved_labs import find_saved_labs
 from labkit.course import outline
-from labkit.course.labs.lab_parameters import LAB_PARAMETERS
-from labkit.course.labs.lab_reservation import RESERVATIONS
 from labkit.kit.parameters.notebook_parameters import read_literal_assignments
+from labkit.labs.lab_parameters import LAB_PARAMETERS
+from labkit.labs.lab_reservation import RESERVATIONS
 
 pytestmark = pytest.mark.quick
 

@@ -22,8 +22,8 @@ import labkit
 from labkit._internal.number_formatting import format_number
 from labkit.clusters.system import local_ports
 from labkit.course import outline
-from labkit.course.labs.own_stack.example_stack import example_stack_folder
 from labkit.kit.backend.discovery.backend_api import API_PARAMETERS
+from labkit.labs.own_stack.example_stack import example_stack_folder
 
 OWN_STACK, BY_HAND, *_ = outline.list_lab_notebooks()[3:]
 

@@ -7,9 +7,9 @@ import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from labkit.course.labs.control_experiment import ControlExperiment
 from labkit.kit.background_run import BackgroundRun
 from labkit.kit.parameters.notebook_parameters import list_variable_names
+from labkit.labs.control_experiment import ControlExperiment
 from labkit.results.store import Run
 
 _MAX_ITEMS = 100  # A longer collection holds data, not a lab's runs.

@@ -19,8 +19,8 @@ import labkit
 from labkit.analysis.frames.operation_effects import list_operation_effects
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.waiting import wait_until
-from labkit.course.labs.own_stack.stack_checks import check_replicas
 from labkit.errors import BadInput, ClusterError, Declined
+from labkit.labs.own_stack.stack_checks import check_replicas
 from labkit.results.schema.events import UserOperation
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]

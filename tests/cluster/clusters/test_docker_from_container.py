@@ -9,7 +9,7 @@ from fixtures.lab_container import LabContainer
 from fixtures.optional_programs import needs
 
 from labkit.clusters.system import local_ports
-from labkit.course.labs.own_stack.example_stack import compose_example
+from labkit.labs.own_stack.example_stack import compose_example
 
 pytestmark = [
     pytest.mark.before_release,

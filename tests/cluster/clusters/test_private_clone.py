@@ -15,7 +15,7 @@ import labkit
 from labkit._internal import paths
 from labkit.clusters.providers.docker.provider import DockerProvider
 from labkit.clusters.providers.interface import ClusterSpec
-from labkit.course.labs.own_stack.example_stack import compose_example
+from labkit.labs.own_stack.example_stack import compose_example
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 NAME = f"private-{os.getpid()}"

@@ -12,7 +12,6 @@ import pytest
 import labkit
 from labkit.clusters import stall_diagnosis
 from labkit.clusters.waiting import wait_until
-from labkit.course.labs.own_stack import kill_plan
 from labkit.kit.backend import backend as backend_module
 from labkit.kit.backend.discovery import backend_location, rejected_requests, trial_commits
 from labkit.kit.backend.discovery.api_discovery import find_api
@@ -20,6 +19,7 @@ from labkit.kit.backend.discovery.backend_api import API_PARAMETERS, BackendApi,
 from labkit.kit.backend.discovery.openapi import fetch_routes
 from labkit.kit.backend.discovery.sample_values import make_value
 from labkit.kit.backend.waiting import wait_for_backend
+from labkit.labs.own_stack import kill_plan
 from tests.fixtures.imitated_apis import Backend, serve
 
 # fmt: off

@@ -12,9 +12,9 @@ import pytest
 import labkit
 from labkit.analysis.notebook_figures import build_figure_records
 from labkit.clusters.waiting import wait_until
-from labkit.course.labs.acknowledged_writes import tabulate_successes
-from labkit.course.labs.own_stack import loss_report
 from labkit.errors import BadInput
+from labkit.labs.acknowledged_writes import tabulate_successes
+from labkit.labs.own_stack import loss_report
 
 TABLE = '"App"."user"'
 CREATE = f"""

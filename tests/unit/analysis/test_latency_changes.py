@@ -11,7 +11,7 @@ from fixtures.synthetic_runs import OUTCOMES, SECOND, as_if_asked, requests
 from labkit._internal.names import LOAD_TEST, PRIMARY_ONLY, REPLICAS
 from labkit._internal.number_formatting import format_number
 from labkit.analysis.frames import connection_waits, measured_blocks
-from labkit.course.labs import read_finding
+from labkit.labs import read_finding
 
 pytestmark = pytest.mark.slow
 

@@ -12,9 +12,9 @@ from labkit.analysis.frames.saturation_rules import describe_saturated_container
 from labkit.analysis.plots.style import node_style
 from labkit.analysis.summaries.run_conditions import describe_virtual_machine
 from labkit.clusters.providers.docker.container_limits import parse_cpuset
-from labkit.course.labs.own_stack import step_runs
-from labkit.course.labs.own_stack.read_limits import ReadLimits
 from labkit.kit.backend.table_scans import SESSIONS
+from labkit.labs.own_stack import step_runs
+from labkit.labs.own_stack.read_limits import ReadLimits
 from labkit.results.schema import ServerRoleAndSettings
 from labkit.results.schema.run_record import ContainerExit, ContainerLimits
 

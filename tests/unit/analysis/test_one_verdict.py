@@ -13,10 +13,10 @@ from labkit.analysis.charts.change_chart import choose_row_colour
 from labkit.analysis.summaries import plain_text
 from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
 from labkit.analysis.summaries.run_comparison import apply_threshold_verdict, summarize_comparison
-from labkit.course.labs import index_finding, read_finding
-from labkit.course.labs.own_stack.read_comparison import ReadComparison, describe_quota_comparison
-from labkit.course.labs.read_moves import ReadMove
 from labkit.kit.backend.index_use import IndexUse
+from labkit.labs import index_finding, read_finding
+from labkit.labs.own_stack.read_comparison import ReadComparison, describe_quota_comparison
+from labkit.labs.read_moves import ReadMove
 from labkit.results.schema import InterleavedResult
 
 pytestmark = pytest.mark.slow

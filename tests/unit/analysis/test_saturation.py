@@ -8,7 +8,7 @@ from fixtures.run_records import a_host_cpu
 from fixtures.synthetic_runs import ARMS, sample_of
 
 import labkit
-from labkit.course.labs import lab_report
+from labkit.labs import lab_report
 from labkit.results.schema import InterleavedResult
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ from labkit._internal.number_formatting import format_change_interval, format_re
 from labkit.analysis.frames.compared_loads import REQUEST_METRICS
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
-from labkit.course.labs.lab_report import build_warnings
+from labkit.labs.lab_report import build_warnings
 from labkit.results.store import save_script
 
 pytestmark = pytest.mark.slow

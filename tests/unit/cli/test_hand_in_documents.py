@@ -14,7 +14,7 @@ from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_outp
 from labkit.analysis.report import pdf
 from labkit.course.hand_in.document import write_hand_in
 from labkit.course.hand_in.outputs import convert_html
-from labkit.course.labs.lab_report import build_finding, build_finding_list
+from labkit.labs.lab_report import build_finding, build_finding_list
 
 each_text_format = pytest.mark.parametrize("output", [Path("report/README.md"), Path("report.html")], ids=str)
 

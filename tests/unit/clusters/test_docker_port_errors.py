@@ -6,8 +6,8 @@ import pytest
 from docker.errors import APIError
 
 from labkit.clusters.providers.docker import engine, own_container
-from labkit.course.labs.own_stack import example_stack
 from labkit.errors import ClusterError
+from labkit.labs.own_stack import example_stack
 
 RESERVED = "bind: An attempt was made to access a socket in a way forbidden by its access permissions."
 TAKEN = "bind: Only one usage of each socket address (protocol/network address/port) is normally permitted."

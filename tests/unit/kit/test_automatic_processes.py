@@ -9,8 +9,8 @@ import pytest
 
 import labkit
 from labkit.clusters import resource_limits
-from labkit.course.labs.lab_parameters import ReadReplicasLab
 from labkit.kit.arguments import HttpLoadTestOptions, LoadTestOptions
+from labkit.labs.lab_parameters import ReadReplicasLab
 
 AUTO = {"processes": "auto"}
 
