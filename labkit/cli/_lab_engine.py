@@ -15,8 +15,8 @@ from papermill.engines import Engine
 from traitlets.config import Config
 
 from labkit.cli.kernel_sockets import create_socket_folder
-from labkit.course.hand_in import worksheet
-from labkit.course.hand_in.html_page import parse_markdown
+from labkit.labs.hand_in import worksheet
+from labkit.labs.hand_in.html_page import parse_markdown
 
 _EMPTY_SECTION = "own-experiments"  # the id of the heading below which students add their cells
 

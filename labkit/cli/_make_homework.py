@@ -64,7 +64,7 @@ def allow_invalid_run(executed: Path) -> None:
 def _read_invalid_run_error(executed: Path) -> str:
     import nbformat
 
-    from labkit.course.hand_in.execution import find_invalid_run_error
+    from labkit.labs.hand_in.execution import find_invalid_run_error
 
     return find_invalid_run_error(nbformat.read(executed, as_version=4).cells)  # type: ignore[no-untyped-call]
 
@@ -87,8 +87,8 @@ def print_findings(notebooks: tuple[Path, ...], output: Path) -> None:
 
     Exit with 1 if a lab had an invalid run.
     """
-    from labkit.course.hand_in import chapters, validation
-    from labkit.course.hand_in.html_page import find_title, parse_markdown
+    from labkit.labs.hand_in import chapters, validation
+    from labkit.labs.hand_in.html_page import find_title, parse_markdown
 
     width = min(shutil.get_terminal_size().columns, _MAX_COLUMNS)
     executed = validation.read_checked_notebooks(notebooks, output, allow_errors=False)

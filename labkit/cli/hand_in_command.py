@@ -31,7 +31,7 @@ def hand_in_command(
     in pictures. Anything else that is left out or masked is listed on stderr, with its cell.
     A cell tagged `raises-exception` shows its error. A file that you wrote or edited is never overwritten.
     """
-    from labkit.course.hand_in.document import write_hand_in  # imported late, because nbformat is slow to load
+    from labkit.labs.hand_in.document import write_hand_in  # imported late, because nbformat is slow to load
 
     if output is None and len(notebook) == 1:
         output = notebook[0].parent / f"{notebook[0].stem}.md"

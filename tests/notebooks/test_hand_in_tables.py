@@ -4,8 +4,8 @@ import pytest
 from fixtures.optional_programs import needs
 
 import labkit
-from labkit.course.hand_in.html_page import render_page
-from labkit.course.hand_in.outputs import convert_html
+from labkit.labs.hand_in.html_page import render_page
+from labkit.labs.hand_in.outputs import convert_html
 
 pytestmark = needs("chromium")
 A4_TEXT_WIDTH_PX = 680

@@ -16,7 +16,7 @@ from nbclient.exceptions import CellExecutionError
 
 import labkit
 from labkit.clusters.system import local_ports
-from labkit.course.hand_in.outdated import describe_outdated_cells
+from labkit.labs.hand_in.outdated import describe_outdated_cells
 from labkit.labs.lab_parameters import IndexLab
 from labkit.labs.own_stack.example_stack import example_stack_folder
 

@@ -13,7 +13,7 @@ from fixtures.lab_sessions import open_lab
 from nbclient.exceptions import CellExecutionError
 
 import labkit
-from labkit.course.hand_in.outdated import describe_outdated_cells
+from labkit.labs.hand_in.outdated import describe_outdated_cells
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
 

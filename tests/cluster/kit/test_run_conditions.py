@@ -9,8 +9,8 @@ from bs4 import BeautifulSoup
 
 import labkit
 from labkit.clusters.waiting import wait_until
-from labkit.course.hand_in.repeated_warnings import remove_repeated_warnings
 from labkit.labs import lab_report
+from labkit.labs.hand_in.repeated_warnings import remove_repeated_warnings
 from tests.fixtures.compose_stacks import AWKWARD, running
 
 pytestmark = [pytest.mark.before_release, pytest.mark.slow]

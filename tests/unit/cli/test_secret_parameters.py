@@ -14,8 +14,8 @@ from papermill.translators import PythonTranslator
 import labkit
 from labkit._internal.notice_records import FIGURES_MIME
 from labkit._internal.secret_masking import SECRET_PARAMETERS
-from labkit.course.hand_in.masking import MASK, SecretMasker
 from labkit.kit.backend.discovery.backend_api import BackendApi
+from labkit.labs.hand_in.masking import MASK, SecretMasker
 
 # No field has a secret's name, so only the parameter's declaration can cause the masking.
 MAKE_VALUE = {

@@ -6,7 +6,7 @@ import pytest
 from nbformat.v4 import new_code_cell, new_output
 
 from labkit._internal.notice_records import PROVENANCE_MIME
-from labkit.course.hand_in.outdated import describe_outdated_cells
+from labkit.labs.hand_in.outdated import describe_outdated_cells
 
 OLD, NEW, SECOND_PAIR = (
     {"id": str(time), "step": step, "started": str(time)} for time, step in enumerate(["before", "before", "before 2"])

@@ -8,7 +8,7 @@ from nbformat.v4 import new_notebook
 from labkit._internal import secret_masking
 from labkit._internal.secret_masking import labels, notebook_text, rules, table_layouts
 from labkit._internal.secret_masking.matching import RuleSet
-from labkit.course.hand_in.masking import MASK, SecretMasker
+from labkit.labs.hand_in.masking import MASK, SecretMasker
 
 
 def mask_notebook_text(text):

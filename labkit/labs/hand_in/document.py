@@ -10,12 +10,12 @@ from pathlib import Path
 
 from labkit._internal.files import write_atomically
 from labkit.analysis.report import pdf
-from labkit.course.hand_in import stamp, validation
-from labkit.course.hand_in.chapters import Chapter, convert_notebooks, create_masker, join_chapters
-from labkit.course.hand_in.html_page import find_title, render_page
-from labkit.course.hand_in.newer_runs import describe_newer_runs
-from labkit.course.hand_in.pictures import compute_checksum
 from labkit.errors import BadInput
+from labkit.labs.hand_in import stamp, validation
+from labkit.labs.hand_in.chapters import Chapter, convert_notebooks, create_masker, join_chapters
+from labkit.labs.hand_in.html_page import find_title, render_page
+from labkit.labs.hand_in.newer_runs import describe_newer_runs
+from labkit.labs.hand_in.pictures import compute_checksum
 
 
 def write_hand_in(

@@ -12,8 +12,8 @@ from fixtures.optional_programs import needs
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
 from labkit.analysis.report import pdf
-from labkit.course.hand_in.document import write_hand_in
-from labkit.course.hand_in.outputs import convert_html
+from labkit.labs.hand_in.document import write_hand_in
+from labkit.labs.hand_in.outputs import convert_html
 from labkit.labs.lab_report import build_finding, build_finding_list
 
 each_text_format = pytest.mark.parametrize("output", [Path("report/README.md"), Path("report.html")], ids=str)
@@ -115,7 +115,7 @@ def test_a_secret_of_one_notebook_is_masked_in_all():
 
 def test_an_outdated_or_incomplete_notebook_is_marked_and_exported(monkeypatch):
     monkeypatch.setattr(
-        "labkit.course.hand_in.preprocessor.describe_outdated_cells",
+        "labkit.labs.hand_in.preprocessor.describe_outdated_cells",
         lambda cells: "Rerun *2* with password=Wint3rKey77" if cells[0].source == "# B" else "",
     )
     names = [save("a.ipynb", "# A"), save("b.ipynb", "# B", "Text"), save("c.ipynb", "# C", new_code_cell("1"))]

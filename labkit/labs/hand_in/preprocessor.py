@@ -11,14 +11,14 @@ from typing import Any
 
 from labkit._internal.markdown_text import escape_markdown
 from labkit._internal.notice_records import remove_notices
-from labkit.course.hand_in import outputs, worksheet
-from labkit.course.hand_in.bundles import BundleConverter
-from labkit.course.hand_in.execution import HAND_IN_CALL, find_incomplete_cells
-from labkit.course.hand_in.jupyter_markdown import PARSER
-from labkit.course.hand_in.masking import SecretMasker
-from labkit.course.hand_in.outdated import describe_outdated_cells
-from labkit.course.hand_in.pictures import PictureCollector
-from labkit.course.hand_in.repeated_warnings import remove_repeated_warnings
+from labkit.labs.hand_in import outputs, worksheet
+from labkit.labs.hand_in.bundles import BundleConverter
+from labkit.labs.hand_in.execution import HAND_IN_CALL, find_incomplete_cells
+from labkit.labs.hand_in.jupyter_markdown import PARSER
+from labkit.labs.hand_in.masking import SecretMasker
+from labkit.labs.hand_in.outdated import describe_outdated_cells
+from labkit.labs.hand_in.pictures import PictureCollector
+from labkit.labs.hand_in.repeated_warnings import remove_repeated_warnings
 
 _OUT_OF_DATE = "out of date"
 

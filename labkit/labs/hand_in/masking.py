@@ -11,7 +11,7 @@ from bs4 import BeautifulSoup
 from labkit._internal.secret_masking.matching import Secret
 from labkit._internal.secret_masking.notebook_masker import MASK, NotebookSecrets, replace_secrets
 from labkit._internal.secret_masking.table_cells import find_secret_cells
-from labkit.course.hand_in.outputs import strip_ansi_codes
+from labkit.labs.hand_in.outputs import strip_ansi_codes
 
 # ](plot.png, src="data:image/png;base64,AAAA or ]: attachment:plot.png
 _LOCAL_LINK = re.compile(r"""(?:\]\(<?|src=["']|\]: )(?:data:image/[\w+/;,=]+|(?:attachment:)?[\w%./-]+\.\w{3,4}\b)""")

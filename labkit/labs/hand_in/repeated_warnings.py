@@ -7,7 +7,7 @@ from typing import Any
 
 from bs4 import BeautifulSoup
 
-from labkit.course.hand_in import worksheet
+from labkit.labs.hand_in import worksheet
 
 _KEY, _RUNS, _TOPIC, _ADDED = "data-warning", "data-runs", "data-method", "data-added"
 

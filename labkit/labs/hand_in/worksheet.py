@@ -6,7 +6,7 @@ import itertools
 import re
 from typing import Any
 
-from labkit.course.hand_in.jupyter_markdown import PARSER
+from labkit.labs.hand_in.jupyter_markdown import PARSER
 
 OMITTED_TAGS = {"instructions", "papermill-error-cell-tag"}
 # The labs' placeholders, today's and that of 0.11.0. A cell that was pasted from another copy may have either.

@@ -12,7 +12,7 @@ from urllib.parse import quote, unquote
 from bs4 import BeautifulSoup
 from markdown_it import MarkdownIt
 
-from labkit.course.hand_in.pictures import MIME_TYPES
+from labkit.labs.hand_in.pictures import MIME_TYPES
 
 CHAPTER_ANCHOR_PREFIX = "labkit-notebook-"
 _META = '<meta charset="utf-8">\n<meta name="viewport" content="width=device-width, initial-scale=1">'

@@ -6,8 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-from labkit.course.hand_in.worksheet import OMITTED_TAGS, read_tags
 from labkit.errors import RunInvalid
+from labkit.labs.hand_in.worksheet import OMITTED_TAGS, read_tags
 
 # !labkit hand-in lab1.ipynb
 HAND_IN_CALL = re.compile(r"(?m)^ *(?:[!%].*|.*(?:subprocess\.|system\().*)?labkit\W{1,4}hand-in\b.*")

@@ -13,11 +13,11 @@ from typing import Any
 
 from labkit._internal.markdown_text import escape_markdown
 from labkit._internal.number_formatting import join_with_and
-from labkit.course.hand_in.html_page import CHAPTER_ANCHOR_PREFIX, find_title, parse_markdown
-from labkit.course.hand_in.masking import SecretMasker
-from labkit.course.hand_in.outdated import read_records
-from labkit.course.hand_in.outputs import convert_html
-from labkit.course.hand_in.preprocessor import HandInPreprocessor
+from labkit.labs.hand_in.html_page import CHAPTER_ANCHOR_PREFIX, find_title, parse_markdown
+from labkit.labs.hand_in.masking import SecretMasker
+from labkit.labs.hand_in.outdated import read_records
+from labkit.labs.hand_in.outputs import convert_html
+from labkit.labs.hand_in.preprocessor import HandInPreprocessor
 
 
 @dataclass(frozen=True)

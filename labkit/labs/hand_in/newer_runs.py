@@ -10,8 +10,8 @@ from typing import Any
 from pydantic import AwareDatetime, BaseModel
 
 from labkit._internal import paths
-from labkit.course.hand_in.outdated import read_records
 from labkit.errors import RunUnreadable
+from labkit.labs.hand_in.outdated import read_records
 from labkit.results import layout, sanitize
 
 SAVE_FIRST = "If you have run the notebook again, save it first (File > Save Notebook), and repeat the export"

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from labkit.course.hand_in.pictures import compute_checksum
+from labkit.labs.hand_in.pictures import compute_checksum
 
 # labkit hand-in 5d41402abc4b 7c211433f020:lab1.ipynb 9e107d9d372b:lab2.ipynb
 _FIELDS = rb"labkit hand-in (?P<checksum>\w{12})(?P<notebooks>(?: \w{12}:[\w%.~/-]*)*)"

@@ -17,7 +17,7 @@ from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_outp
 
 from labkit._internal.full_text_frame import FullTextFrame
 from labkit.course import outline
-from labkit.course.hand_in.execution import find_incomplete_cells
+from labkit.labs.hand_in.execution import find_incomplete_cells
 
 
 def code(*outputs, source="x"):

@@ -11,10 +11,10 @@ import nbformat
 
 from labkit._internal.untrusted_json import NestedTooDeeply, parse_json
 from labkit.analysis.report import pdf
-from labkit.course.hand_in.execution import find_incomplete_cells
-from labkit.course.hand_in.newer_runs import SAVE_FIRST
-from labkit.course.hand_in.stamp import is_pdf, read_existing_output
 from labkit.errors import BadInput, LabkitError
+from labkit.labs.hand_in.execution import find_incomplete_cells
+from labkit.labs.hand_in.newer_runs import SAVE_FIRST
+from labkit.labs.hand_in.stamp import is_pdf, read_existing_output
 
 
 def read_checked_notebooks(files: Sequence[Path], output: Path | None, allow_errors: bool) -> dict[Path, Any]:

@@ -12,9 +12,9 @@ from typing import Any
 
 from bs4 import BeautifulSoup
 
-from labkit.course.hand_in import jupyter_markdown, outputs
-from labkit.course.hand_in.masking import SecretMasker
-from labkit.course.hand_in.pictures import PictureCollector, build_data_url
+from labkit.labs.hand_in import jupyter_markdown, outputs
+from labkit.labs.hand_in.masking import SecretMasker
+from labkit.labs.hand_in.pictures import PictureCollector, build_data_url
 
 _Bundle = Mapping[str, Any]
 _DEFAULT_REPR = re.compile(r"(?s)<.*>")  # <Figure size 640x480 with 1 Axes>

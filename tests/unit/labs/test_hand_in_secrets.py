@@ -11,7 +11,7 @@ from bs4 import BeautifulSoup
 from fixtures.hand_ins import run_hand_in
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
-from labkit.course.hand_in.masking import MASK, SecretMasker
+from labkit.labs.hand_in.masking import MASK, SecretMasker
 
 # § stands for the secret.
 SHELL = [
