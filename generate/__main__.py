@@ -14,7 +14,7 @@ from generate.released_cells import render_released_cells
 from generate.sample_rows import render_sample_rows
 from labkit._internal import paths
 from labkit.cli.sample_rows import ROWS_FILE
-from labkit.course.provenance.lab_cells import RELEASED_CELLS_FILE
+from labkit.labs.provenance.lab_cells import RELEASED_CELLS_FILE
 from labkit.results.recorded_options import ROLES_FILE
 
 PROJECT_ROOT = paths.project_folder()

@@ -1,4 +1,4 @@
-"""The code cells of the last release's labs, by which `course/provenance/` recognises a saved copy."""
+"""The code cells of the last release's labs, by which `labs/provenance/` recognises a saved copy."""
 
 from __future__ import annotations
 

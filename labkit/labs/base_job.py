@@ -9,11 +9,11 @@ from labkit.analysis import run_answers
 from labkit.analysis.charts.notebook_output import display_outputs
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import ProviderName
-from labkit.course.provenance import kernel_page
 from labkit.kit.measuring import notebook_runs
 from labkit.labs import lab_report, memory_limit
 from labkit.labs.lab_parameters import LabParameters
 from labkit.labs.lab_reservation import RESERVATIONS
+from labkit.labs.provenance import kernel_page
 from labkit.results.store import Run
 
 

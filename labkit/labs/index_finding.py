@@ -21,12 +21,12 @@ from labkit.analysis.charts.notebook_output import CellOutput
 from labkit.analysis.frames.observed_facts import describe_max_connections, find_refused_connections, list_run_facts
 from labkit.analysis.frames.utilisation_and_validity import validity_problems
 from labkit.analysis.summaries.run_warnings import group_warnings
-from labkit.course.provenance import kernel_page
 from labkit.errors import BadInput
 from labkit.kit.backend.failed_requests import compute_failed_share, has_wrong_requests
 from labkit.kit.backend.index_use import IndexUse
 from labkit.kit.backend.plans import Plan
 from labkit.labs import lab_report
+from labkit.labs.provenance import kernel_page
 from labkit.results.checkers.offered_load import has_too_many_errors
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import CONTAINER_EXIT_TAG

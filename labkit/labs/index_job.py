@@ -13,13 +13,13 @@ from labkit._internal.progress import print_notice
 from labkit.analysis.charts.notebook_output import display_outputs
 from labkit.analysis.report.run_summary import had_cpu_interference
 from labkit.clusters.providers.compose.cluster import ComposeCluster
-from labkit.course.provenance.kernel_page import warn_if_outdated
 from labkit.errors import BadInput
 from labkit.kit.backend import index_changes, index_use, indexes, sessions, waiting
 from labkit.kit.backend.backend import Backend
 from labkit.kit.backend.lock_watch import LockWatch
 from labkit.labs import dropped_indexes, index_finding
 from labkit.labs.own_stack.stack_job import StackJob
+from labkit.labs.provenance.kernel_page import warn_if_outdated
 from labkit.results.store import Run
 
 

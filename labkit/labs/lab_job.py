@@ -14,7 +14,6 @@ from labkit.analysis.charts.notebook_output import display_outputs
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
-from labkit.course.provenance import kernel_page, opened_runs
 from labkit.kit import up_down
 from labkit.kit.row_audit import RowAudit
 from labkit.labs import (
@@ -32,6 +31,7 @@ from labkit.labs.control_experiment import ControlExperiment
 from labkit.labs.lab_reservation import keep_until_kernel_ends
 from labkit.labs.loss_finding import build_loss_finding, describe_failover
 from labkit.labs.manual_failover import query_replicas, wait_for_mode
+from labkit.labs.provenance import kernel_page, opened_runs
 from labkit.labs.read_moves import name_runs
 from labkit.results.store import Run
 

@@ -18,8 +18,8 @@ from labkit.analysis.summaries.run_conditions import describe_limits, describe_v
 from labkit.analysis.summaries.run_warnings import SharedWarning, group_warnings, make_condition_key
 from labkit.clusters import host_info
 from labkit.clusters.cluster import Cluster
-from labkit.course.provenance import kernel_page
 from labkit.kit.measuring.container_limits import read_container_limits
+from labkit.labs.provenance import kernel_page
 from labkit.results.schema.answer import PAUSED_REPLAY_TAG, STALE_REPLICA_TAG
 from labkit.results.store import Run
 

@@ -10,7 +10,6 @@ from labkit._internal import progress
 from labkit._internal.error_scrolling import scroll_to_error
 from labkit._internal.lab_scrolling import follow_running_lab
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
-from labkit.course.provenance import kernel_page
 from labkit.errors import BadInput
 from labkit.labs.base_job import BaseJob
 from labkit.labs.lab_job import LabJob
@@ -22,6 +21,7 @@ from labkit.labs.lab_reservation import (
     choose_reserved_name,
     explain_deleted_cluster,
 )
+from labkit.labs.provenance import kernel_page
 
 if TYPE_CHECKING:
     from labkit.labs.index_job import IndexJob

@@ -13,10 +13,10 @@ from releases import labs
 
 import labkit
 from generate.saved_labs import find_saved_labs
-from labkit.course.provenance import lab_cells
-from labkit.course.provenance.lab_cells import LabCells
 from labkit.kit.parameters.notebook_parameters import read_literal_assignments
 from labkit.labs.lab_parameters import LAB_PARAMETERS
+from labkit.labs.provenance import lab_cells
+from labkit.labs.provenance.lab_cells import LabCells
 
 pytestmark = pytest.mark.timeout(HANG_DEADLINE_S + 300)
 SAVED_LABS = find_saved_labs()

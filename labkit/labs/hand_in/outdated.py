@@ -9,10 +9,10 @@ from pydantic import ValidationError
 
 from labkit._internal.notice_records import PROVENANCE_MIME, remove_notices
 from labkit.course import outline
-from labkit.course.provenance.lab_cells import LabCells
-from labkit.course.provenance.page_check import PageCell, describe_outdated_page
-from labkit.course.provenance.records import CellRecord
 from labkit.labs.hand_in.worksheet import OMITTED_TAGS, read_tags
+from labkit.labs.provenance.lab_cells import LabCells
+from labkit.labs.provenance.page_check import PageCell, describe_outdated_page
+from labkit.labs.provenance.records import CellRecord
 
 
 def describe_outdated_cells(cells: list[Any]) -> str:

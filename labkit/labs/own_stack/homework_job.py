@@ -16,7 +16,6 @@ from labkit.analysis.notebook_figures import SERIES_NAMES
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.system import containerization, external_commands
-from labkit.course.provenance.kernel_page import warn_if_outdated
 from labkit.errors import BadInput, LabkitError
 from labkit.kit.backend import failed_requests, table_scans, waiting
 from labkit.kit.backend.backend import Backend
@@ -37,6 +36,7 @@ from labkit.labs.own_stack import (
 from labkit.labs.own_stack.read_comparison import compare_reads
 from labkit.labs.own_stack.stack_job import StackJob
 from labkit.labs.own_stack.step_runs import READ_TARGETS, Reads, RunsByName, StoredRuns
+from labkit.labs.provenance.kernel_page import warn_if_outdated
 from labkit.results.store import Run
 
 _EXAMPLE_MOVE = "READ_FROM=replicas docker compose up --detach --no-deps backend"

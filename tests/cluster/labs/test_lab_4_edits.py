@@ -20,9 +20,9 @@ from fixtures.lab_4_cells import (
 
 import labkit
 from labkit.analysis.notebook_figures import SERIES_NAMES
-from labkit.course.provenance import kernel_page
 from labkit.kit.backend import table_scans
 from labkit.labs.own_stack import homework_job, kill_plan
+from labkit.labs.provenance import kernel_page
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 READS = "[backend.get_user, backend.search]"

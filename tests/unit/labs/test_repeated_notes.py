@@ -8,8 +8,8 @@ from fixtures.hand_ins import render_on_github, run_hand_in
 from fixtures.synthetic_runs import ARMS, Recipe, build
 
 import labkit
-from labkit.course.provenance import kernel_page
 from labkit.labs.lab_report import build_warnings
+from labkit.labs.provenance import kernel_page
 from labkit.results.schema.blocks import HostCpu
 from labkit.results.schema.run_record import ContainerLimits
 

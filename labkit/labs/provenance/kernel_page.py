@@ -8,13 +8,13 @@ from typing import Any
 
 from labkit._internal.notice_records import PROVENANCE_MIME
 from labkit._internal.progress import get_kernel_shell, print_notice
-from labkit.course.provenance import opened_runs
-from labkit.course.provenance.lab_cells import LabCells
-from labkit.course.provenance.page_check import PageCell, describe_outdated_page
-from labkit.course.provenance.tracing import Execution, Tracer
-from labkit.course.provenance.variables import parse_statements
 from labkit.errors import LabkitError
 from labkit.kit.measuring import notebook_runs
+from labkit.labs.provenance import opened_runs
+from labkit.labs.provenance.lab_cells import LabCells
+from labkit.labs.provenance.page_check import PageCell, describe_outdated_page
+from labkit.labs.provenance.tracing import Execution, Tracer
+from labkit.labs.provenance.variables import parse_statements
 from labkit.results.store import Run, read_run
 
 _PAGES: list[_KernelPage] = []

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from labkit._internal.number_formatting import join_with_and
-from labkit.course.provenance.records import CellRecord, RunReference
+from labkit.labs.provenance.records import CellRecord, RunReference
 
 _MAX_DATE_ERROR = dt.timedelta(hours=12)  # Students start a finished lab's servers again for loads of their own.
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from labkit.analysis.notebook_figures import SERIES_NAMES
-from labkit.course.provenance.records import CellRecord, Conditions, RunReference
-from labkit.course.provenance.variables import Statement, find_held_runs, parse_statements
 from labkit.labs.lab_parameters import LAB_PARAMETERS
+from labkit.labs.provenance.records import CellRecord, Conditions, RunReference
+from labkit.labs.provenance.variables import Statement, find_held_runs, parse_statements
 from labkit.results.store import Run
 
 
