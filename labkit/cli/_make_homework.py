@@ -71,10 +71,10 @@ def _read_invalid_run_error(executed: Path) -> str:
 
 def _announce_skipped_measurements(lab: str, parameters: Mapping[str, str]) -> None:
     """Print what lab 1 cannot measure on this system without Docker, before the user has waited for it."""
-    from labkit.course import outline
+    from labkit.labs import lab_notebooks
     from labkit.labs.measured_metrics import predict_skipped
 
-    is_embedded_lab_1 = Path(lab).name == outline.LABS[0] and parameters.get("provider", "embedded") == "embedded"
+    is_embedded_lab_1 = Path(lab).name == lab_notebooks.LABS[0] and parameters.get("provider", "embedded") == "embedded"
     if is_embedded_lab_1 and (notice := predict_skipped("PROVIDER=docker")):
         click.echo(notice, err=True)
 

@@ -16,9 +16,10 @@ from labkit._internal.number_formatting import format_names_or_count
 from labkit.cli import section_anchors
 from labkit.course import outline
 from labkit.errors import BadInput, LabkitError
+from labkit.labs import lab_notebooks
 from labkit.labs.own_stack.example_stack import copy_example_stack
 
-_FIRST_LAB = f"{paths.LABS}/{outline.LABS[0]}"
+_FIRST_LAB = f"{paths.LABS}/{lab_notebooks.LABS[0]}"
 
 
 @click.command("lab", context_settings={"ignore_unknown_options": True})
@@ -101,7 +102,7 @@ def populate_work_folder(work_folder: Path) -> int:
     copy_example_stack(work_folder)
     notebooks_folder = work_folder / paths.USER_NOTEBOOKS
     lesson_count = _copy_missing_files(outline.list_lesson_notebooks(), notebooks_folder)
-    return lesson_count + _copy_missing_files(outline.list_lab_notebooks(), notebooks_folder / paths.LABS)
+    return lesson_count + _copy_missing_files(lab_notebooks.list_lab_notebooks(), notebooks_folder / paths.LABS)
 
 
 def _is_root() -> bool:

@@ -1,4 +1,4 @@
-"""The list of lessons and labs, and helpers that read their notebooks. Lessons are ordered by file name."""
+"""The list of lessons, and helpers that read their notebooks. Lessons are ordered by file name."""
 
 from __future__ import annotations
 
@@ -29,24 +29,11 @@ LESSONS = (
     "16_compare_runs.ipynb",
     # end of generated
 )
-LABS = (
-    "1_read_replicas.ipynb",
-    "2_quorum_and_failover.ipynb",
-    "3_your_own_experiment.ipynb",
-    "4_your_own_stack.ipynb",
-    "5_build_it_by_hand.ipynb",
-    "6_search_index.ipynb",
-)
 
 
 def list_lesson_notebooks() -> list[Path]:
     """Return the paths of the shipped lesson notebooks."""
     return [paths.notebooks_folder() / lesson for lesson in LESSONS]
-
-
-def list_lab_notebooks() -> list[Path]:
-    """Return the paths of the shipped lab notebooks, which use only labkit's API, pandas and matplotlib."""
-    return [paths.notebooks_folder() / paths.LABS / lab for lab in LABS]
 
 
 def read_lesson_title(notebook: str) -> str:

@@ -18,7 +18,7 @@ from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook
 
 from labkit.cli import _lab_engine
 from labkit.cli.jupyter_lab import populate_work_folder
-from labkit.course import outline
+from labkit.labs import lab_notebooks
 
 EXECUTED_LABS = ("lab1.ipynb", "lab2.ipynb")
 
@@ -67,7 +67,7 @@ def write_lab(folder, number, last_cell):
     parameters = new_code_cell("vus = 1", metadata={"tags": ["parameters"]})
     cells = [new_markdown_cell(f"# Lab {number}"), parameters, last_cell]
     kernel = {"name": "python3", "display_name": "Python 3", "language": "python"}
-    nbformat.write(new_notebook(cells=cells, metadata={"kernelspec": kernel}), labs / outline.LABS[number - 1])
+    nbformat.write(new_notebook(cells=cells, metadata={"kernelspec": kernel}), labs / lab_notebooks.LABS[number - 1])
 
 
 def write_lab_1(folder, code):
@@ -157,7 +157,7 @@ def test_pdf_has_at_most_11_pages(request, tmp_path, executions):
 @shares_homework
 def test_printed_command_exports_the_students_copies(homework, tmp_path):
     populate_work_folder(tmp_path)
-    copies = [tmp_path / "my_notebooks/labs" / name for name in outline.LABS[:2]]
+    copies = [tmp_path / "my_notebooks/labs" / name for name in lab_notebooks.LABS[:2]]
     (command,) = re.findall(r"(?m)^!labkit hand-in .*", nbformat.read(copies[1], as_version=4).cells[-1].source)
     assert command in (PROJECT / "docs/homework.md").read_text().splitlines()
     for name, copy in zip(EXECUTED_LABS, copies, strict=True):

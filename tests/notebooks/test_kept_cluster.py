@@ -18,7 +18,7 @@ from labkit._internal import files
 from labkit.clusters import providers, reservation
 from labkit.clusters.system import processes
 from labkit.clusters.waiting import wait_until
-from labkit.course import outline
+from labkit.labs import lab_notebooks
 from labkit.labs.own_stack import example_stack
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
@@ -36,7 +36,7 @@ KEPT = f"Cluster {NAME} stays for your own queries, and is deleted when this ker
 
 
 def read_parameters(lab):
-    cells = nbformat.read(outline.list_lab_notebooks()[lab - 1], as_version=4).cells
+    cells = nbformat.read(lab_notebooks.list_lab_notebooks()[lab - 1], as_version=4).cells
     return next(cell.source for cell in cells if "parameters" in cell.metadata.get("tags", ()))
 
 

@@ -19,10 +19,10 @@ from nbclient import NotebookClient
 import labkit
 from labkit.clusters import providers
 from labkit.clusters.waiting import wait_until
-from labkit.course import outline
+from labkit.labs import lab_notebooks
 from labkit.labs.own_stack import example_stack
 
-READ_REPLICAS, FAILOVER, _, OWN_STACK, BY_HAND, *_ = outline.list_lab_notebooks()
+READ_REPLICAS, FAILOVER, _, OWN_STACK, BY_HAND, *_ = lab_notebooks.list_lab_notebooks()
 DEADLINE_S = 240
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]

@@ -5,15 +5,15 @@ import pytest
 
 import labkit
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.course import outline
 from labkit.kit.parameters.notebook_parameters import read_literal_assignments
+from labkit.labs import lab_notebooks
 from labkit.labs.lab_parameters import LAB_PARAMETERS
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("lab_data")]
 
 
 def read_parameter_cell(number):
-    cells = nbformat.read(outline.list_lab_notebooks()[number - 1], as_version=4).cells
+    cells = nbformat.read(lab_notebooks.list_lab_notebooks()[number - 1], as_version=4).cells
     return next(cell.source for cell in cells if "parameters" in cell.metadata.get("tags", []))
 
 

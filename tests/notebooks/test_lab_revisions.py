@@ -8,8 +8,8 @@ from releases import labs
 
 import labkit
 from generate.saved_labs import find_saved_labs
-from labkit.course import outline
 from labkit.kit.parameters.notebook_parameters import read_literal_assignments
+from labkit.labs import lab_notebooks
 from labkit.labs.lab_parameters import LAB_PARAMETERS
 from labkit.labs.lab_reservation import RESERVATIONS
 
@@ -25,14 +25,14 @@ def read_lab(file):
 
 @pytest.mark.parametrize("number", LAB_PARAMETERS)
 def test_lab_passes_the_newest_supported_revision(number):
-    revision, _ = read_lab(outline.list_lab_notebooks()[number - 1])
+    revision, _ = read_lab(lab_notebooks.list_lab_notebooks()[number - 1])
     assert revision == max(LAB_PARAMETERS[number].supported_revisions)
 
 
 @pytest.mark.parametrize("number", find_saved_labs())
 def test_revision_is_raised_once_if_the_parameters_differ_from_the_last_release(number):
     last_revision, last_names = read_lab(find_saved_labs()[number])
-    revision, names = read_lab(outline.list_lab_notebooks()[number - 1])
+    revision, names = read_lab(lab_notebooks.list_lab_notebooks()[number - 1])
     assert revision in (last_revision, last_revision + 1)
     assert names == last_names or revision > last_revision
 

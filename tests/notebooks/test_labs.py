@@ -21,17 +21,17 @@ from fixtures.papermill_jobs import read_lab, remove_cluster, run_checked_job
 import labkit
 from labkit._internal.number_formatting import format_number
 from labkit.clusters.system import local_ports
-from labkit.course import outline
 from labkit.kit.backend.discovery.backend_api import API_PARAMETERS
+from labkit.labs import lab_notebooks
 from labkit.labs.own_stack.example_stack import example_stack_folder
 
-OWN_STACK, BY_HAND, *_ = outline.list_lab_notebooks()[3:]
+OWN_STACK, BY_HAND, *_ = lab_notebooks.list_lab_notebooks()[3:]
 
 pytestmark = pytest.mark.timeout(HANG_DEADLINE_S + 300)
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("lab", outline.list_lab_notebooks(), ids=lambda lab: lab.stem)
+@pytest.mark.parametrize("lab", lab_notebooks.list_lab_notebooks(), ids=lambda lab: lab.stem)
 def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     notebook = nbformat.read(lab, as_version=4)
     nbformat.validate(notebook)

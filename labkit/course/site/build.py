@@ -17,12 +17,13 @@ from labkit._internal import files, paths, progress
 from labkit._internal.remedies import Remedy
 from labkit.analysis import run_kinds
 from labkit.analysis.charts import read_style_sheet
-from labkit.course.outline import list_lab_notebooks, list_lesson_notebooks
+from labkit.course.outline import list_lesson_notebooks
 from labkit.course.site import api_reference, doc_pages, gallery, lessons, notebook_cache
 from labkit.course.site.gallery import RunCard
 from labkit.course.site.notebook_cache import NotebookJob
 from labkit.course.site.run_collection import LOCAL_MACHINE, SAMPLES_MACHINE, RunWithMachineName, UnreadableRun
 from labkit.errors import BadInput, LabkitError
+from labkit.labs.lab_notebooks import list_lab_notebooks
 from labkit.results.store import Run
 
 _HERE = Path(__file__).parent

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from labkit._internal import paths
 from labkit.course import outline
+from labkit.labs import lab_notebooks
 
 _LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
 _INLINE_CODE = re.compile(r"(?<!`)`([^`\n]+)`(?!`)")
@@ -25,7 +26,7 @@ def copy_pages(source: Path) -> list[str]:
     """
     root = paths.project_folder()
     docs = sorted(path.relative_to(root).as_posix() for path in (root / "docs").glob("*.md"))
-    notebook_paths = [*outline.list_lab_notebooks(), *outline.list_lesson_notebooks()]
+    notebook_paths = [*lab_notebooks.list_lab_notebooks(), *outline.list_lesson_notebooks()]
     notebooks = [path.relative_to(root).as_posix() for path in notebook_paths]
     pending, pages = [_README, *docs, *notebooks], []
     while pending:

@@ -8,7 +8,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from labkit._internal.notice_records import PROVENANCE_MIME, remove_notices
-from labkit.course import outline
+from labkit.labs import lab_notebooks
 from labkit.labs.hand_in.worksheet import OMITTED_TAGS, read_tags
 from labkit.labs.provenance.lab_cells import LabCells
 from labkit.labs.provenance.page_check import PageCell, describe_outdated_page
@@ -19,7 +19,7 @@ def describe_outdated_cells(cells: list[Any]) -> str:
     """Say how a notebook's cells disagree, and which to rerun, by their numbers from 1; "" if they agree."""
     records = read_records(cells)
     problems = []
-    for lab in range(1, len(outline.LABS) + 1):  # a student may have joined several labs in one notebook
+    for lab in range(1, len(lab_notebooks.LABS) + 1):  # a student may have joined several labs in one notebook
         if of_lab := {number: record for number, record in records.items() if record.lab == lab}:
             problems.append(describe_outdated_page(_build_page(cells, of_lab, LabCells(lab))))
     if not any(problems):

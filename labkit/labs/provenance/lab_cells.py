@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from labkit.course import outline
+from labkit.labs import lab_notebooks
 
 _NUMBERED_ID = re.compile(r"cell-\d+")  # cell-07; `hand-in` reads executed notebooks with such ids
 RELEASED_CELLS_FILE = Path(__file__).with_name("released_cells.json")
@@ -19,7 +19,7 @@ class LabCells:
     """Recognises a lab's code cells by their ids, or by their code if a front end sends no ids or replaces them."""
 
     def __init__(self, lab: int) -> None:
-        notebook = json.loads(outline.list_lab_notebooks()[lab - 1].read_text(encoding="utf-8"))
+        notebook = json.loads(lab_notebooks.list_lab_notebooks()[lab - 1].read_text(encoding="utf-8"))
         code_cells = [cell for cell in notebook["cells"] if cell["cell_type"] == "code"]
         self._ids = {cell["id"] for cell in code_cells}
         self._current_code = {"".join(cell["source"]).strip() for cell in code_cells}

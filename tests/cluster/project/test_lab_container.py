@@ -18,7 +18,7 @@ from fixtures.optional_programs import needs
 from labkit._internal import paths
 from labkit.clusters.providers.docker import compose_cli
 from labkit.clusters.system import local_ports
-from labkit.course import outline
+from labkit.labs import lab_notebooks
 from labkit.results.run_selection import open_run
 
 pytestmark = [
@@ -67,7 +67,7 @@ def test_the_printed_address_opens_lab_1_on_loopback_and_needs_its_token(lab_con
     with httpx.Client(base_url=f"http://127.0.0.1:{lab.port}", timeout=120, follow_redirects=True) as browser:
         assert browser.get("/api/contents").status_code == 403
         page = browser.get(lab.address)
-        assert (page.status_code, page.url.path) == (200, f"/lab/tree/my_notebooks/labs/{outline.LABS[0]}")
+        assert (page.status_code, page.url.path) == (200, f"/lab/tree/my_notebooks/labs/{lab_notebooks.LABS[0]}")
 
 
 def test_jupyterlab_does_not_hide_a_backend_on_port_8888(lab_container):
@@ -170,7 +170,7 @@ LAB_IN_CI = 2  # the failover and its audit; CI runs lab 1 with provider="docker
     [pytest.param(number, marks=() if number == LAB_IN_CI else pytest.mark.before_release) for number in SMALL_LABS],
 )
 def test_each_lab_runs_in_the_container_and_is_handed_in(root_lab, number):
-    lab, notebook, parameters = root_lab, f"my_notebooks/labs/{outline.LABS[number - 1]}", SMALL_LABS[number]
+    lab, notebook, parameters = root_lab, f"my_notebooks/labs/{lab_notebooks.LABS[number - 1]}", SMALL_LABS[number]
     example, file = f"{lab.name}-example", lab.folder / notebook
     if number == 4:
         file.write_bytes(file.read_bytes().replace(b"lab-4-example", example.encode()))

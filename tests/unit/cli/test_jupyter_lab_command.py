@@ -24,6 +24,7 @@ from labkit._internal import paths
 from labkit.cli import jupyter_lab, section_anchors
 from labkit.clusters.waiting import wait_until
 from labkit.course import outline
+from labkit.labs import lab_notebooks
 
 pytestmark = pytest.mark.slow
 
@@ -48,10 +49,10 @@ def started(work_folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def test_notebooks_are_copied_once_and_never_overwritten(work_folder: Path) -> None:
-    assert jupyter_lab.populate_work_folder(work_folder) == len(outline.LESSONS) + len(outline.LABS)
+    assert jupyter_lab.populate_work_folder(work_folder) == len(outline.LESSONS) + len(lab_notebooks.LABS)
     own = work_folder / "my_notebooks"
     assert {path.name for path in own.iterdir()} == {*outline.LESSONS, "labs"}
-    assert {path.name for path in (own / "labs").iterdir()} == set(outline.LABS)
+    assert {path.name for path in (own / "labs").iterdir()} == set(lab_notebooks.LABS)
     (own / "11_failover.ipynb").write_text("a typo")
     (own / "01_read_scaling.ipynb").unlink()
     assert jupyter_lab.populate_work_folder(work_folder) == 1

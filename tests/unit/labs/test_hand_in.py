@@ -16,7 +16,7 @@ from fixtures.hand_ins import compare_hand_in, render_hand_in, render_on_github,
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
 from labkit._internal.full_text_frame import FullTextFrame
-from labkit.course import outline
+from labkit.labs import lab_notebooks
 from labkit.labs.hand_in.execution import find_incomplete_cells
 
 
@@ -334,7 +334,7 @@ def test_hint_is_left_out_and_the_students_text_stays(export, source, answer, ex
     assert render_hand_in(export(question, tagged("answer", answer))).text.split() == expected.split()
 
 
-@pytest.mark.parametrize("lab", outline.list_lab_notebooks(), ids=lambda lab: lab.stem)
+@pytest.mark.parametrize("lab", lab_notebooks.list_lab_notebooks(), ids=lambda lab: lab.stem)
 def test_no_lab_hands_in_a_hint(export, lab):
     cells = [cell for cell in nbformat.read(lab, as_version=4).cells if cell.cell_type == "markdown"]
     answers = [cell for cell in cells if "answer" in cell.metadata.get("tags", [])]
@@ -390,7 +390,7 @@ def test_columns_of_quantities_are_right_aligned(export):
 
 @pytest.mark.parametrize("lab", [1, 2, 4])
 def test_all_questions_of_an_untouched_lab_are_unanswered(export, lab):
-    cells = nbformat.read(outline.list_lab_notebooks()[lab - 1], as_version=4).cells
+    cells = nbformat.read(lab_notebooks.list_lab_notebooks()[lab - 1], as_version=4).cells
     export(*(cell if cell.cell_type == "markdown" else code(picture(b"chart")) for cell in cells))
     assert (
         export.stderr.count("unanswered question") == sum("question" in c.metadata.get("tags", []) for c in cells) > 0

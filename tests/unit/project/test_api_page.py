@@ -16,7 +16,7 @@ import labkit
 from generate import api_page, docstrings
 from labkit import frames, plots, tables
 from labkit.analysis.report import sentences
-from labkit.course import outline
+from labkit.labs import lab_notebooks
 
 PAGE = manual_pages.ROOT / "docs" / "api.md"
 
@@ -36,7 +36,7 @@ def test_examples_call_existing_functions_with_valid_arguments() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("lab", outline.list_lab_notebooks(), ids=lambda lab: lab.stem)
+@pytest.mark.parametrize("lab", lab_notebooks.list_lab_notebooks(), ids=lambda lab: lab.stem)
 def test_everything_that_a_lab_calls_is_in_the_reference(lab, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(jedi.settings, "cache_directory", str(tmp_path))  # workers would read half-written files
     code = "\n".join(cell.source for cell in nbformat.read(lab, as_version=4).cells if cell.cell_type == "code")
