@@ -12,8 +12,8 @@ from generate.regions import Renderers
 from labkit._internal.faults import FAULT_TYPES, NODE_FAULTS, PRIMARY_FAULTS, READ_SCENARIOS, ROUTE_FAULTS, PrimaryFault
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.ha.managers.fault_types import ManagedFault
 from labkit.kit.parameters.base import Parameters
+from labkit.managers.fault_types import ManagedFault
 
 _COMMON = ("provider", "cluster", "replicas", "keep_cluster", "seed", "run_id")
 _READ_LOAD = ("users", "workloads", "workload", "hit_ratio", "vus", "connections", "duration_s", "rounds", "warmup_s")

@@ -43,10 +43,10 @@ from labkit.clusters.reservation import (
 from labkit.course.exercises.live_cluster.exercise import build_start_exercise_remedy, read_current_exercise
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.ha.failover import offline_state, progress_journal, split_brain
-from labkit.ha.managers import manager_record
-from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.kit import up_down
 from labkit.kit.parameters.base import parse_assignments
+from labkit.managers import manager_record
+from labkit.managers.managed_cluster import ManagedCluster
 
 cluster_name_option = click.option("--name", default="lab", show_default=True, help="Name of the cluster.")
 provider_option = click.option(

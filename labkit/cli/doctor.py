@@ -15,6 +15,7 @@ from typing import Literal
 import psutil
 import psycopg
 
+from labkit import managers
 from labkit._internal import distribution, paths
 from labkit._internal.number_formatting import GIB, format_gib, format_quantity
 from labkit._internal.optional_readings import OptionalReading
@@ -24,10 +25,9 @@ from labkit.clusters.providers import startup_checks
 from labkit.clusters.system import binaries, local_ports, machine, server_account
 from labkit.clusters.system.fallback_folders import FALLBACK_ROOT
 from labkit.errors import LabkitError, ProviderUnavailable
-from labkit.ha import managers
-from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 from labkit.loadgen.routing.balancers import balancer
 from labkit.loadgen.routing.balancers.supported import BALANCERS
+from labkit.managers.manager_metadata import MANAGER_DECLARATIONS
 
 MIN_OPEN_FILES = 4096
 """Recommended file descriptor limit: a few hundred connections to each of several nodes, plus headroom."""

@@ -12,9 +12,9 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import Remedy
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.errors import BadInput, ClusterError, LabkitError
-from labkit.ha.managers import manager_record
-from labkit.ha.managers.managed_cluster import ManagedCluster
-from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
+from labkit.managers import manager_record
+from labkit.managers.managed_cluster import ManagedCluster
+from labkit.managers.manager_metadata import MANAGER_DECLARATIONS
 
 
 def parse_timing_options(pairs: Mapping[str, str]) -> dict[str, int]:

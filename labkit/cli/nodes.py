@@ -24,7 +24,7 @@ from labkit.clusters.system import binaries
 from labkit.course.exercises.live_cluster.exercise import reject_exercise_cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover import rejoining
-from labkit.ha.managers.managed_cluster import ManagedCluster
+from labkit.managers.managed_cluster import ManagedCluster
 
 
 @click.group("replicas")

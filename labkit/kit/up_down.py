@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Protocol, runtime_checkable
 
+from labkit import managers
 from labkit._internal import names, paths
 from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.remedies import Remedy, make_text_remedy
@@ -29,11 +30,10 @@ from labkit.clusters.reservation import (
 )
 from labkit.clusters.system import background_agents, local_ports
 from labkit.errors import BadInput, ClusterError, Declined
-from labkit.ha import managers
-from labkit.ha.managers import manager_record as record
-from labkit.ha.managers.managed_cluster import ManagedClusterSpec
-from labkit.ha.managers.manager_metadata import DEFAULT_PRESET, MANAGER_DECLARATIONS
-from labkit.ha.managers.manager_record import ManagerRecord
+from labkit.managers import manager_record as record
+from labkit.managers.managed_cluster import ManagedClusterSpec
+from labkit.managers.manager_metadata import DEFAULT_PRESET, MANAGER_DECLARATIONS
+from labkit.managers.manager_record import ManagerRecord
 
 
 def up(

@@ -11,7 +11,7 @@ from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.managed_failover.findings import summarize_by_manager_and_fault
-from labkit.ha.managers.manager_metadata import FASTEST_PRESET
+from labkit.managers.manager_metadata import FASTEST_PRESET
 from labkit.results.store import Run
 
 _NOTICE, _CHOOSE, _PROMOTE = "detecting the failure", "choosing a replica", "promoting it"

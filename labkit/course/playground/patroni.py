@@ -15,13 +15,13 @@ from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.waiting import wait_until
 from labkit.course.playground.cluster_control import SERVER_SETTINGS, ClusterControl
 from labkit.errors import ClusterError
-from labkit.ha.managers import manager_record
-from labkit.ha.managers.managed_cluster import ManagedClusterSpec
-from labkit.ha.managers.manager_metadata import FASTEST_PRESET
-from labkit.ha.managers.patroni import configuration
-from labkit.ha.managers.patroni.deployment import PatroniDeployment
-from labkit.ha.managers.patroni.manager import PatroniManager
 from labkit.kit.temporary import factory
+from labkit.managers import manager_record
+from labkit.managers.managed_cluster import ManagedClusterSpec
+from labkit.managers.manager_metadata import FASTEST_PRESET
+from labkit.managers.patroni import configuration
+from labkit.managers.patroni.deployment import PatroniDeployment
+from labkit.managers.patroni.manager import PatroniManager
 
 _LEASE_POLL_INTERVAL_S = 0.4
 _APPLY_TIMEOUT_S = 10.0

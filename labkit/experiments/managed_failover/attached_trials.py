@@ -22,8 +22,12 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.experiments.managed_failover.parameters import COMMAND_FAULT_NAME, EXTERNAL_MANAGER, ManagedFailover
 from labkit.experiments.managed_failover.trial import TrialObserver
-from labkit.ha.managers import proxy_uri
-from labkit.ha.managers.external_cluster import (
+from labkit.kit.measuring.metrics_sampling import sample_host_cpu
+from labkit.kit.measuring.run_setup import run_on_existing_cluster
+from labkit.loadgen.generator import server_limits
+from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.managers import proxy_uri
+from labkit.managers.external_cluster import (
     SCRATCH_TABLE,
     attach_cluster,
     check_free_connections,
@@ -31,12 +35,8 @@ from labkit.ha.managers.external_cluster import (
     find_newest_primary,
     wait_healthy,
 )
-from labkit.ha.managers.fault_shell_commands import UserShellCommand, build_node_environment
-from labkit.ha.managers.manager_metadata import DEFAULT_PRESET, MANAGER_DECLARATIONS
-from labkit.kit.measuring.metrics_sampling import sample_host_cpu
-from labkit.kit.measuring.run_setup import run_on_existing_cluster
-from labkit.loadgen.generator import server_limits
-from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.managers.fault_shell_commands import UserShellCommand, build_node_environment
+from labkit.managers.manager_metadata import DEFAULT_PRESET, MANAGER_DECLARATIONS
 from labkit.results import client_write_log, layout
 from labkit.results.schema import FaultKind, ManagedFailoverBlock, ManagerPreset, events
 from labkit.results.store import Run

@@ -16,12 +16,12 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.failover.parameters import PrimaryLossParameters
-from labkit.ha.managers.fault_types import ManagedFault
-from labkit.ha.managers.manager_metadata import FASTEST_PRESET, FENCED_SUFFIX, MANAGER_DECLARATIONS
 from labkit.kit.parameters import sensitive_parameters
 from labkit.kit.parameters.base import param, param_with_new_default
 from labkit.kit.parameters.parameter_types import OneOrMore, TextConversion, build_choice_conversion, join_list
 from labkit.kit.parameters.server_parameters import ServerParameters, SyncMode, find_sync_mode_problems
+from labkit.managers.fault_types import ManagedFault
+from labkit.managers.manager_metadata import FASTEST_PRESET, FENCED_SUFFIX, MANAGER_DECLARATIONS
 from labkit.results.schema import ManagedFailoverBlock, SkippedCase
 
 EXTERNAL_MANAGER: names.Manager = "external"

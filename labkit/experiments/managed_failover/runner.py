@@ -15,6 +15,7 @@ from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from dataclasses import asdict, dataclass, field
 from functools import partial
 
+from labkit import managers
 from labkit._internal import interrupts, paths
 from labkit._internal.names import Manager
 from labkit._internal.number_formatting import format_quantity
@@ -26,9 +27,6 @@ from labkit.errors import BadInput, ClusterError, LoadError, ProviderUnavailable
 from labkit.experiments.managed_failover.attached_trials import run_attached_trials
 from labkit.experiments.managed_failover.parameters import EXTERNAL_MANAGER, ManagedFailover, TrialCombination
 from labkit.experiments.managed_failover.trial import ManagedFailoverTrial
-from labkit.ha import managers
-from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
-from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 from labkit.kit.measuring.metrics_sampling import sample_host_cpu
 from labkit.kit.measuring.run_setup import (
     open_interrupted_run,
@@ -37,6 +35,8 @@ from labkit.kit.measuring.run_setup import (
     save_logs,
 )
 from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
+from labkit.managers.manager_metadata import MANAGER_DECLARATIONS
 from labkit.results.sanitize import anonymize_paths
 from labkit.results.schema import FaultKind, ManagerPreset, SkippedCase, events
 from labkit.results.store import Run

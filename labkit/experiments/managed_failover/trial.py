@@ -13,14 +13,14 @@ from labkit.clusters.node import Node
 from labkit.errors import ClusterError, LoadError, WaitTimeout
 from labkit.experiments.managed_failover.parameters import ManagedFailover, TrialCombination
 from labkit.ha.failover import readback
-from labkit.ha.managers import proxy_uri
-from labkit.ha.managers.managed_cluster import ManagedCluster, query_streaming_replicas
-from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
-from labkit.ha.managers.role_monitor import RoleMonitor
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import MultiHostClientSpec
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
+from labkit.managers import proxy_uri
+from labkit.managers.managed_cluster import ManagedCluster, query_streaming_replicas
+from labkit.managers.manager_metadata import MANAGER_DECLARATIONS
+from labkit.managers.role_monitor import RoleMonitor
 from labkit.metrics.sampler import Sampler
 from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results.checkers import outages

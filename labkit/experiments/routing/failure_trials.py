@@ -24,7 +24,6 @@ from labkit.experiments.routing.replica_conditions import lag_replica
 from labkit.experiments.routing.route_setup import RouteTargets
 from labkit.ha.failover import FailoverSteps
 from labkit.ha.failover.rejoining import rejoin
-from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.kit.measuring.metrics_sampling import record_host_cpu
 from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.loadgen.generator import block_runner, write_load
@@ -35,6 +34,7 @@ from labkit.loadgen.generator.threaded_loads import start_concurrent_loads
 from labkit.loadgen.routing.routes import ReadRoutingMethod
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.loadgen.workloads.base import Workload
+from labkit.managers.managed_cluster import ManagedCluster
 from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results import layout
 from labkit.results.checkers import fault_impact as checker

@@ -9,6 +9,7 @@ import contextlib
 import dataclasses
 from collections.abc import Iterator, Sequence
 
+from labkit import managers
 from labkit._internal import interrupts
 from labkit._internal.names import RouteFault
 from labkit._internal.number_formatting import format_quantity
@@ -21,9 +22,6 @@ from labkit.experiments.routing.failure_trials import PRIMARY_FAULTS, run_trial
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_setup import find_usable_routes, run_route_balancers
 from labkit.experiments.routing.steady_state import measure_routes
-from labkit.ha import managers
-from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
-from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
 from labkit.kit import up_down
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_host_cpu
 from labkit.kit.measuring.prepared_load import CATCHUP_TIMEOUT_S, PreparedLoad, prepare_read_load
@@ -32,6 +30,8 @@ from labkit.kit.measuring.user_scripts import create_tables
 from labkit.loadgen import dataset
 from labkit.loadgen.routing.policy_benchmark import measure_node_selection_costs
 from labkit.loadgen.routing.routes import ReadRoutingMethod
+from labkit.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
+from labkit.managers.manager_metadata import FASTEST_PRESET, PATRONI
 from labkit.results.checkers.host_cpu import SERVICE
 from labkit.results.schema import SkippedCase
 from labkit.results.store import Run

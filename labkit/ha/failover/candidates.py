@@ -8,17 +8,17 @@ labkit: see rules.py.
 
 Patroni: the highest received or replayed LSN, among replicas within maximum_lag_on_failover (1 MiB) of the primary's
 last known LSN. failover_priority breaks ties, and 0 is never promoted. With FIRST, only a synchronous standby is
-eligible. With ANY k, none is promoted while k replicas are unresponsive. tests/cluster/ha/test_patroni.py checks this
+eligible. With ANY k, none is promoted while k replicas are unresponsive. tests/cluster/managers/test_patroni.py checks this
 against Patroni.
 
 pg_auto_failover: the highest candidate priority (0 is never promoted), then the highest LSN. The candidate fetches
 missing WAL from another replica. None is promoted if all are more than promote_wal_log_threshold (16 MiB) behind the
 primary's last known LSN, or while a possibly synchronous replica does not report. A paused replay resumes, because the
-servers are restarted first. tests/cluster/ha/test_pg_auto_failover.py checks this against pg_auto_failover.
+servers are restarted first. tests/cluster/managers/test_pg_auto_failover.py checks this against pg_auto_failover.
 
 repmgr: the highest received LSN, then priority (0 is never promoted), then node id. None is promoted unless more than
 half of the replicas respond. A replica that has not streamed since its restart counts as having received nothing. A
-paused replay is resumed. Observed with 5.3.3; see tests/cluster/ha/test_repmgr.py.
+paused replay is resumed. Observed with 5.3.3; see tests/cluster/managers/test_repmgr.py.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from labkit.ha.failover import (
     switchover,
 )
 from labkit.ha.failover.partitioned_nodes import hide_partitioned_nodes
-from labkit.ha.managers.builtin.node_recovery import recover_node
+from labkit.managers.builtin.node_recovery import recover_node
 from labkit.results.event_types import build_event
 
 

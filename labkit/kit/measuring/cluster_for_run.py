@@ -26,8 +26,8 @@ from labkit.clusters.reservation import (
 )
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError
 from labkit.ha.failover.progress_journal import describe_unfinished_operation
-from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.kit import up_down
+from labkit.managers.managed_cluster import ManagedCluster
 
 
 @contextlib.contextmanager

@@ -43,7 +43,6 @@ from labkit.clusters.providers.embedded.cluster_template import TemplateCloner
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
-from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.kit import up_down
 from labkit.kit.measuring import cluster_for_run, notebook_runs
 from labkit.kit.measuring.capacity_checks import check_resource_limits
@@ -52,6 +51,7 @@ from labkit.kit.measuring.metrics_sampling import read_network_delay_setting
 from labkit.kit.measuring.run_lookup import open_recorded_run as open_recorded_run
 from labkit.kit.measuring.stored_failure import describe_failure
 from labkit.kit.parameters.server_parameters import ClusterParameters, ServerParameters
+from labkit.managers.managed_cluster import ManagedCluster
 from labkit.metrics.log_recorder import has_terse_logs
 from labkit.results.checkers.host_cpu import HOST
 from labkit.results.checkers.server_settings import DECISIVE_SETTINGS

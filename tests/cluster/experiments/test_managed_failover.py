@@ -14,13 +14,13 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.waiting import wait_until
 from labkit.experiments.managed_failover import findings, tables
-from labkit.ha.managers.fault_types import ManagedFault
-from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
-from labkit.ha.managers.repmgr.cluster import RepmgrCluster
-from labkit.ha.managers.repmgr.manager import RepmgrManager
-from labkit.ha.managers.role_monitor import RoleMonitor
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
+from labkit.managers.fault_types import ManagedFault
+from labkit.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
+from labkit.managers.repmgr.cluster import RepmgrCluster
+from labkit.managers.repmgr.manager import RepmgrManager
+from labkit.managers.role_monitor import RoleMonitor
 from labkit.results.schema import ManagedFailoverBlock
 
 # A check ends by reading the node's own record, and repmgrd then sleeps for a second.

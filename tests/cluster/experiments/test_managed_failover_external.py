@@ -18,7 +18,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, Declined, LabkitError, WaitTimeout
 from labkit.experiments.managed_failover import findings
-from labkit.ha.managers.external_cluster import SCRATCH_TABLE, attach_cluster, create_scratch_table
+from labkit.managers.external_cluster import SCRATCH_TABLE, attach_cluster, create_scratch_table
 from labkit.results.schema import ManagedFailoverBlock, trial_events
 from labkit.results.store import Run, RunStore
 

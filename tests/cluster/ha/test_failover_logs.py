@@ -13,7 +13,7 @@ from labkit.clusters import server_log, sql
 from labkit.clusters.waiting import wait_until
 from labkit.ha.failover import FailoverSteps, Refused, entry_points, log_completeness, offline_state
 from labkit.ha.failover.failure_detector import FailureDetector
-from labkit.ha.managers.builtin import watcher_log
+from labkit.managers.builtin import watcher_log
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 NAMES = "synchronous_standby_names"

@@ -18,7 +18,6 @@ from fixtures.loads import in_background, targets
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
-from labkit.ha.managers.external_cluster import SCRATCH_TABLE, create_scratch_table
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool
@@ -29,6 +28,7 @@ from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
+from labkit.managers.external_cluster import SCRATCH_TABLE, create_scratch_table
 from labkit.results.store import RunStore
 
 WRITERS = 3

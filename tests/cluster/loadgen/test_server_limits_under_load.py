@@ -16,9 +16,9 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.provider import AttachedNode
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
-from labkit.ha.managers.external_cluster import check_free_connections
 from labkit.kit.measuring.capacity_checks import query_connection_limit
 from labkit.loadgen.generator import server_limits
+from labkit.managers.external_cluster import check_free_connections
 from labkit.metrics.server_probe import ServerStatisticsProbe
 from labkit.results.store import Run
 

@@ -18,8 +18,8 @@ from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.state import ClusterState
 from labkit.clusters.reservation import reserve_cluster
 from labkit.errors import ClusterError
-from labkit.ha.managers import manager_record
-from labkit.ha.managers.manager_record import ManagerRecord
+from labkit.managers import manager_record
+from labkit.managers.manager_record import ManagerRecord
 
 pytestmark = pytest.mark.slow
 

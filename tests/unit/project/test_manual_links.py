@@ -13,7 +13,7 @@ from fixtures.manual_pages import ROOT
 
 import labkit
 from labkit.cli import main
-from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
+from labkit.managers.manager_metadata import MANAGER_DECLARATIONS
 
 FOLDERS = [".ci", "benchmarks", "configs", "docs", "examples", "generate", "labkit", "notebooks", "pytest_labkit"]
 FOLDERS += [".github", "slim", "tests"]

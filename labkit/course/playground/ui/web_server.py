@@ -24,6 +24,7 @@ from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from labkit import managers
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.relays.connection_owner import query_sock_diag
 from labkit.clusters.system.local_ports import HOST
@@ -32,7 +33,6 @@ from labkit.course.playground.ui.lesson_pages import LessonPageCache
 from labkit.course.playground.ui.session import POLL_INTERVAL_S, PlaygroundSession, handle_exit_signals
 from labkit.course.playground.ui.web_app import build_playground_app
 from labkit.errors import BadInput
-from labkit.ha import managers
 
 CLIENT_TIMEOUT_S = 10.0
 """The time allowed for a complete request to arrive, and for a client to read a response."""
