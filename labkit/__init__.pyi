@@ -74,9 +74,9 @@ from .experiments.service.runner import through_a_service as through_a_service
 from .experiments.streaming_replication.parameters import StreamingReplication as StreamingReplication
 from .experiments.streaming_replication.runner import streaming_replication as streaming_replication
 from .experiments.threshold_checks import expect as expect
-from .ha.failover import FailoverSteps as FailoverSteps
-from .ha.failover import Policy as Policy
-from .ha.failover import Refused as Refused
+from .failover import FailoverSteps as FailoverSteps
+from .failover import Policy as Policy
+from .failover import Refused as Refused
 from .kit.backend.backend import Backend as Backend
 from .kit.backend.backend import find_backend as find_backend
 from .kit.backend.serving_nodes import check_reads as check_reads

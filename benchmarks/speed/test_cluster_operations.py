@@ -16,8 +16,8 @@ from fixtures.command_line import on_own
 
 from labkit.clusters import fault_injection
 from labkit.clusters.system import processes
-from labkit.ha.failover import FailoverSteps
-from labkit.ha.failover.failure_detector import FailureDetector
+from labkit.failover import FailoverSteps
+from labkit.failover.failure_detector import FailureDetector
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload

@@ -42,7 +42,7 @@ from labkit.clusters.reservation import (
 )
 from labkit.course.exercises.live_cluster.exercise import build_start_exercise_remedy, read_current_exercise
 from labkit.errors import BadInput, ClusterError, LabkitError
-from labkit.ha.failover import offline_state, progress_journal, split_brain
+from labkit.failover import offline_state, progress_journal, split_brain
 from labkit.kit import up_down
 from labkit.kit.parameters.base import parse_assignments
 from labkit.managers import manager_record

@@ -20,7 +20,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.operations import Operation
 from labkit.course.exercises.live_cluster.exercise import reject_exercise_cluster
 from labkit.errors import BadInput, ClusterError
-from labkit.ha.failover import FailoverSteps, Policy, cascades, progress_journal, rejoining
+from labkit.failover import FailoverSteps, Policy, cascades, progress_journal, rejoining
 from labkit.managers.managed_cluster import ManagedCluster
 from labkit.results.event_types import build_event
 

@@ -23,7 +23,7 @@ from labkit.clusters.reservation import mark_as_user_owned
 from labkit.clusters.system import binaries
 from labkit.course.exercises.live_cluster.exercise import reject_exercise_cluster
 from labkit.errors import BadInput, ClusterError
-from labkit.ha.failover import rejoining
+from labkit.failover import rejoining
 from labkit.managers.managed_cluster import ManagedCluster
 
 

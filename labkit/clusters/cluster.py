@@ -710,7 +710,7 @@ class Cluster:
         call `rejoin` for one of them. If it is still running, it can keep committing, so `lost_commits` is None.
         `on_promoted` is called with the new primary as soon as it accepts writes, before replicas follow it.
         """
-        from labkit.ha.failover import Policy, entry_points
+        from labkit.failover import Policy, entry_points
 
         self._check_may_be_changed(Operation.FAILOVER)
         successor, failed = self._resolve_node_name(to), self._resolve_node_name(old)
@@ -728,7 +728,7 @@ class Cluster:
         changed, if a node is frozen or partitioned, or if fewer replicas are streaming than synchronous replication
         requires.
         """
-        from labkit.ha.failover import entry_points
+        from labkit.failover import entry_points
 
         self._check_may_be_changed(Operation.SWITCHOVER)
         with self._operation("switchover"):
@@ -742,7 +742,7 @@ class Cluster:
         The node is healed, resumed, started or rewound as needed. Its commits that the primary lacks are discarded.
         Returns a description of the steps taken, with the number of discarded commits.
         """
-        from labkit.ha.failover import entry_points
+        from labkit.failover import entry_points
 
         self._check_may_be_changed(Operation.REJOIN)
         target = self.node(node)

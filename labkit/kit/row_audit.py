@@ -19,7 +19,7 @@ from labkit.clusters import sql, subscriptions, timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError
-from labkit.ha.failover import readback
+from labkit.failover import readback
 from labkit.kit import key_lookup, primary_outages, reissued_keys, replica_guarantee, rows_in_transit
 from labkit.kit.measuring import notebook_runs
 from labkit.results import client_write_log, key_log, stored_audits

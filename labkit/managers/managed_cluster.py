@@ -23,7 +23,7 @@ from labkit.clusters.server_log import parse_log_entries
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.ha.failover import logical_slots
+from labkit.failover import logical_slots
 from labkit.managers.fault_types import ManagedFault
 from labkit.managers.manager_metadata import MANAGER_DECLARATIONS
 

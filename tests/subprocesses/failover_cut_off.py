@@ -17,7 +17,7 @@ from labkit.cli import main
 from labkit.clusters import fault_injection, promotion, sql
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.ha.failover import FailoverSteps, candidates, rejoining, surviving_replicas
+from labkit.failover import FailoverSteps, candidates, rejoining, surviving_replicas
 
 PLACES: dict[str, tuple[Any, str, bool]] = {
     # place: (owner of the patched function, its name, whether the original runs before the signal)

@@ -17,7 +17,7 @@ from typing import Any
 from labkit.cli import main
 from labkit.clusters import sql, waiting
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.ha.failover import progress_journal
+from labkit.failover import progress_journal
 from labkit.kit import up_down
 
 SIDE_EFFECTS: tuple[tuple[Any, str], ...] = (

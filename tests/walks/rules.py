@@ -14,7 +14,7 @@ from labkit._internal.progress import log
 from labkit.clusters import sync_replication
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover.offline_state import has_standby_signal
+from labkit.failover.offline_state import has_standby_signal
 from walks.world import SOON_S, SUBSCRIBER, World
 
 LATE_S = 0.5

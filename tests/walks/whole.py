@@ -6,7 +6,7 @@ import contextlib
 
 from labkit.clusters import sql
 from labkit.errors import ClusterError
-from labkit.ha.failover import progress_journal
+from labkit.failover import progress_journal
 from walks.rules import Broken, Judge
 from walks.world import World, server
 

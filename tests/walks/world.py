@@ -24,7 +24,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.sql import Role
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LabkitError, WaitTimeout
-from labkit.ha.failover import progress_journal
+from labkit.failover import progress_journal
 from walks.commands import Commands, Ended, Surprise
 from walks.writers import TABLE, Writers
 

@@ -27,8 +27,8 @@ from labkit.course.playground.cluster_state import AuditResult, ClusterState, Se
 from labkit.course.playground.order_tracker import OrderTracker
 from labkit.course.playground.shop_workload import TABLE, OrderWriters
 from labkit.errors import ClusterError
-from labkit.ha.failover import readback
-from labkit.ha.failover.liveness import enforce_timeout
+from labkit.failover import readback
+from labkit.failover.liveness import enforce_timeout
 from labkit.results.checkers import audit
 from labkit.results.client_write_log import Keys
 

@@ -15,7 +15,7 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, ClusterError, LabkitError, RunError
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.step_summary import DrillStatus, StepSummary, summarize_step
-from labkit.ha.failover import Policy
+from labkit.failover import Policy
 from labkit.kit.measuring.run_lookup import open_recorded_run
 from labkit.results import failover_steps
 from labkit.results.failover_steps import StepDefinition

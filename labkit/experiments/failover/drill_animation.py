@@ -14,7 +14,7 @@ from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.experiments.failover.trial import FailoverTrialSteps
-from labkit.ha.failover import readback
+from labkit.failover import readback
 from labkit.results import client_write_log, failover_steps
 from labkit.results.checkers import audit
 from labkit.results.failover_steps import StepDefinition

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.ha.failover.policy import Policy
+from labkit.failover.policy import Policy
 from labkit.kit.parameters.base import param, param_with_new_default
 from labkit.kit.parameters.parameter_types import Parsed, TextConversion
 from labkit.kit.parameters.server_parameters import (

@@ -17,10 +17,10 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.experiments.failover.parameters import PrimaryLossParameters
-from labkit.ha.failover import readback, rejoining, rules, surviving_replicas, unreplicated_rows
-from labkit.ha.failover.failure_detector import FailureDetector
-from labkit.ha.failover.policy import Policy
-from labkit.ha.failover.steps import FailoverSteps
+from labkit.failover import readback, rejoining, rules, surviving_replicas, unreplicated_rows
+from labkit.failover.failure_detector import FailureDetector
+from labkit.failover.policy import Policy
+from labkit.failover.steps import FailoverSteps
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.write_load import WriteLoad

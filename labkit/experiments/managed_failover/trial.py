@@ -12,7 +12,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, LoadError, WaitTimeout
 from labkit.experiments.managed_failover.parameters import ManagedFailover, TrialCombination
-from labkit.ha.failover import readback
+from labkit.failover import readback
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import MultiHostClientSpec

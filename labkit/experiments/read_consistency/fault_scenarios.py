@@ -18,8 +18,8 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import time_effect
 from labkit.clusters.waiting import wait_until
-from labkit.ha.failover import FailoverSteps, Policy, rejoining
-from labkit.ha.failover.failure_detector import FailureDetector
+from labkit.failover import FailoverSteps, Policy, rejoining
+from labkit.failover.failure_detector import FailureDetector
 from labkit.results.schema import FaultInterval
 
 DEADLINE_S = 60.0

@@ -22,8 +22,8 @@ from labkit.errors import LoadError
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import lag_replica
 from labkit.experiments.routing.route_setup import RouteTargets
-from labkit.ha.failover import FailoverSteps
-from labkit.ha.failover.rejoining import rejoin
+from labkit.failover import FailoverSteps
+from labkit.failover.rejoining import rejoin
 from labkit.kit.measuring.metrics_sampling import record_host_cpu
 from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.loadgen.generator import block_runner, write_load

@@ -25,7 +25,7 @@ from labkit.clusters.reservation import (
     write_run_id_marker,
 )
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError
-from labkit.ha.failover.progress_journal import describe_unfinished_operation
+from labkit.failover.progress_journal import describe_unfinished_operation
 from labkit.kit import up_down
 from labkit.managers.managed_cluster import ManagedCluster
 

@@ -30,8 +30,8 @@ from labkit.clusters.system import local_ports, processes, server_account
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import progress_journal
-from labkit.ha.failover.entry_points import build_rejoin_remedy, check_all_reachable
+from labkit.failover import progress_journal
+from labkit.failover.entry_points import build_rejoin_remedy, check_all_reachable
 from labkit.kit.temporary.data_directory_snapshots import BackgroundDeletionFolder, FolderSnapshot, SnapshotStore
 
 _PYTHON_CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}

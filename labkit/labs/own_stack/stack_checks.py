@@ -20,7 +20,7 @@ from labkit.clusters.providers.compose.project import LISTED_PROJECT
 from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.compose.replication import REBUILD_ADVICE, get_control
 from labkit.errors import BadInput, Declined
-from labkit.ha.failover.compose_undo import FailoverUndo
+from labkit.failover.compose_undo import FailoverUndo
 from labkit.kit.backend.discovery.trial_commits import warn_about_missing_replicas
 
 CANNOT_ASK = "move_reads: papermill cannot wait for you; give a command to move the reads"

@@ -16,8 +16,8 @@ from labkit.clusters.relays.control import Relays
 from labkit.clusters.system import server_account
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.errors import ClusterError
-from labkit.ha.failover import progress_journal
-from labkit.ha.failover.switchover import check_successor, switch_over
+from labkit.failover import progress_journal
+from labkit.failover.switchover import check_successor, switch_over
 from labkit.managers.builtin import watcher_log
 from labkit.managers.builtin.watcher import STATUS_FILE
 from labkit.managers.managed_cluster import (

@@ -9,8 +9,8 @@ from labkit.clusters.capabilities import list_files_or_none
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, explain_why_not_following_primary, query_role_or_none
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import cascades, followers, offline_state, progress_journal, rejoining, surviving_replicas
-from labkit.ha.failover.rules import format_commit_count
+from labkit.failover import cascades, followers, offline_state, progress_journal, rejoining, surviving_replicas
+from labkit.failover.rules import format_commit_count
 
 _READY_TIMEOUT_S = 20.0
 _CONNECT_TIMEOUT_S = 1.0

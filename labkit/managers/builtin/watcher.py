@@ -24,8 +24,8 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.errors import ClusterError, LabkitError
-from labkit.ha.failover import FailoverSteps, offline_state, progress_journal
-from labkit.ha.failover.failure_detector import FailureDetector
+from labkit.failover import FailoverSteps, offline_state, progress_journal
+from labkit.failover.failure_detector import FailureDetector
 from labkit.managers.builtin import node_recovery, watcher_log
 
 STATUS_FILE = "watcher.json"

@@ -30,7 +30,7 @@ from labkit.clusters.providers.attach.provider import AttachProvider
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.ha.failover.steps import FailoverSteps
+from labkit.failover.steps import FailoverSteps
 from labkit.loadgen import dataset
 from labkit.loadgen.dataset import DatasetSpec
 from labkit.metrics.server_probe import DISK_METRICS, USAGE_METRICS

@@ -17,7 +17,7 @@ from labkit.clusters.providers.compose import checks
 from labkit.clusters.providers.compose.base_backup import BaseBackup
 from labkit.clusters.waiting import wait_until
 from labkit.errors import Declined
-from labkit.ha.failover import log_completeness
+from labkit.failover import log_completeness
 
 pytestmark = [pytest.mark.before_release, needs("docker"), needs("busybox"), pytest.mark.long, pytest.mark.timeout(600)]
 

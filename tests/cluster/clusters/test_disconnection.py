@@ -11,7 +11,7 @@ from labkit.clusters import disconnection, sync_replication
 from labkit.clusters.operation_events import listen_for_operations
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, Declined
-from labkit.ha.failover import Refused
+from labkit.failover import Refused
 
 
 def list_slots(node):

@@ -23,7 +23,7 @@ CLUSTER_SCENARIO = """
 import os, pathlib, subprocess
 import labkit, psycopg
 from labkit.clusters.waiting import wait_until
-from labkit.ha.failover.liveness import is_responding
+from labkit.failover.liveness import is_responding
 
 name = os.environ["NAME"]
 cluster = labkit.up(name=name, provider="docker", replicas=1)

@@ -14,8 +14,8 @@ from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.ha.failover import rejoining
-from labkit.ha.failover.failure_detector import FailureDetector
+from labkit.failover import rejoining
+from labkit.failover.failure_detector import FailureDetector
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
 
 

@@ -30,7 +30,7 @@ from labkit.errors import LabkitError
 from labkit.experiments.read_consistency import findings
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_consistency.runner import read_consistency
-from labkit.ha.failover import FailoverSteps, Policy, readback, rejoining, surviving_replicas, unreplicated_rows
+from labkit.failover import FailoverSteps, Policy, readback, rejoining, surviving_replicas, unreplicated_rows
 from labkit.kit import up_down
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.sessions.node_connections import NodeConnections, NodeTracker

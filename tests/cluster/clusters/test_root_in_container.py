@@ -21,7 +21,7 @@ from labkit.analysis.charts.over_time import build_overview_chart
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.system import background_agents, owner_access, processes, procfs, server_account
 from labkit.clusters.waiting import wait_until
-from labkit.ha.failover import fencing
+from labkit.failover import fencing
 from labkit.metrics import server_probe
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc and capabilities")

@@ -13,7 +13,7 @@ from labkit.analysis.animation import Frame, to_plain_text
 from labkit.course.playground import monitor, shop_workload
 from labkit.course.playground.engine import PlaygroundEngine
 from labkit.course.playground.settings import QUESTS, PlaygroundSettings
-from labkit.ha.failover import readback
+from labkit.failover import readback
 from labkit.results import client_write_log
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("lab_data")]

@@ -27,7 +27,7 @@ from labkit.errors import BadInput, ClusterError, RunUnreadable
 from labkit.experiments.failover import findings
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.step_summary import StepSummary
-from labkit.ha.failover import Refused
+from labkit.failover import Refused
 from labkit.results import client_write_log
 from labkit.results.schema.trial_events import ReplicasHeldBack
 from labkit.results.store import RunStore

@@ -24,7 +24,7 @@ from labkit.clusters import fault_injection, sync_replication
 from labkit.clusters.relays import control
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
-from labkit.ha.failover import FailoverSteps, progress_journal
+from labkit.failover import FailoverSteps, progress_journal
 
 ORDER, ORDERS, NODE_NAME = "INSERT INTO orders VALUES (1)", "TABLE orders", "SHOW cluster_name"
 STANDBY_NAMES = "SHOW synchronous_standby_names"

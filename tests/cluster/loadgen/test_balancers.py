@@ -42,7 +42,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import program_versions
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
-from labkit.ha.failover import FailoverSteps, rejoining
+from labkit.failover import FailoverSteps, rejoining
 from labkit.loadgen.routing.balancers import balancer, workdir
 from labkit.loadgen.routing.balancers.runner import RunningBalancer
 from labkit.loadgen.routing.balancers.spec import ADMIN_SOCKET

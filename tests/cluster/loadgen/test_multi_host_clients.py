@@ -15,7 +15,7 @@ from fixtures.loads import a_spec
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import LoadError
-from labkit.ha.failover import readback
+from labkit.failover import readback
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load

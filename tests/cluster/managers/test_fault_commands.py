@@ -25,9 +25,9 @@ from labkit.clusters.node import Node
 from labkit.clusters.system import local_ports, server_account
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.ha.failover import rejoining
-from labkit.ha.failover.liveness import is_responding
-from labkit.ha.failover.steps import FailoverSteps
+from labkit.failover import rejoining
+from labkit.failover.liveness import is_responding
+from labkit.failover.steps import FailoverSteps
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import MultiHostClientSpec

@@ -49,7 +49,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import background_agents, processes
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
+from labkit.failover.candidates import SurveyedReplica, choose_candidate
 from labkit.kit import up_down
 from labkit.loadgen.routing.balancers import balancer
 from labkit.managers import adoption_rollback, manager_record

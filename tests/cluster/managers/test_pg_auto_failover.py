@@ -30,8 +30,8 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import binaries
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.ha.failover.candidates import choose_candidate
-from labkit.ha.failover.surviving_replicas import survey_node
+from labkit.failover.candidates import choose_candidate
+from labkit.failover.surviving_replicas import survey_node
 from labkit.managers.fault_types import ManagedFault
 from labkit.managers.managed_cluster import ManagedClusterSpec
 from labkit.managers.manager_metadata import FASTEST_PRESET

@@ -29,8 +29,8 @@ from labkit.clusters.node import Node
 from labkit.clusters.system import binaries
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable, WaitTimeout
-from labkit.ha.failover import surviving_replicas
-from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
+from labkit.failover import surviving_replicas
+from labkit.failover.candidates import SurveyedReplica, choose_candidate
 from labkit.managers.fault_types import ManagedFault
 from labkit.managers.managed_cluster import ManagedClusterSpec
 from labkit.managers.manager_metadata import FASTEST_PRESET

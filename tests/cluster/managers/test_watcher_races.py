@@ -15,8 +15,8 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.ha.failover import FailoverSteps, Refused, rejoining
-from labkit.ha.failover.failure_detector import FailureDetector
+from labkit.failover import FailoverSteps, Refused, rejoining
+from labkit.failover.failure_detector import FailureDetector
 from labkit.managers.builtin.watcher import FailoverWatcher
 
 pytestmark = pytest.mark.usefixtures("small_clusters")

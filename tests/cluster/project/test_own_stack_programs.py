@@ -1,7 +1,7 @@
 """The programs of docs/own_stack.md, on Compose projects that differ as students' projects do.
 
 Only names, sizes and durations are replaced. tests/notebooks/test_labs.py runs lab 4 on the example stack, and
-tests/cluster/ha/test_compose_undo.py tests the undo of a failover.
+tests/cluster/failover/test_compose_undo.py tests the undo of a failover.
 """
 
 from __future__ import annotations

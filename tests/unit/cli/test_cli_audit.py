@@ -13,7 +13,7 @@ from fixtures.consistency_runs import a_policy
 from fixtures.run_records import a_trial
 
 from labkit._internal import paths
-from labkit.ha.failover import readback
+from labkit.failover import readback
 from labkit.results import client_write_log
 from labkit.results.checkers import consistency
 from labkit.results.schema import VERDICT_DESCRIPTIONS

@@ -26,7 +26,7 @@ from labkit.clusters.providers.provider_metadata import (
 )
 from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.ha.failover import progress_journal
+from labkit.failover import progress_journal
 
 NODE_CAPABILITIES = (
     capabilities.Killable,

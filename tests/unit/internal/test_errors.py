@@ -22,7 +22,7 @@ from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.cli import error_text as cli_error_text
 from labkit.cli import main
 from labkit.errors import BadInput, ClusterError, LabkitError, WaitTimeout
-from labkit.ha.failover import Refused
+from labkit.failover import Refused
 
 REJOIN = Remedy("rejoin", "makes it a replica", node="pg1", name="own", provider="embedded")
 VALUES = {"provider": "docker", "manager": "patroni", "experiment": "read-scaling", "name": "it's own"}

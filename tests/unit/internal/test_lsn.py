@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit.clusters.sql import WalPosition
-from labkit.ha.failover.offline_state import find_wal_segment_range
+from labkit.failover.offline_state import find_wal_segment_range
 
 lsns = st.integers(0, 2**64 - 1)
 

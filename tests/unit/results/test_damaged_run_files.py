@@ -23,7 +23,7 @@ from labkit.analysis import frames
 from labkit.analysis.report import report, tables
 from labkit.errors import RunDamaged, RunError, RunUnreadable
 from labkit.experiments.failover import findings
-from labkit.ha.failover import readback
+from labkit.failover import readback
 from labkit.results import client_write_log, digests
 from labkit.results.checkers import audit, completeness
 from labkit.results.schema.events import ServerStalled

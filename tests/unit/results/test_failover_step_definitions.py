@@ -14,7 +14,7 @@ from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.summary import summarize_run
 from labkit.experiments.failover.trial import FailoverTrialSteps
-from labkit.ha.failover import FailoverSteps
+from labkit.failover import FailoverSteps
 from labkit.results import failover_steps
 from labkit.results.event_types import build_event
 from labkit.results.store import Run, RunStore

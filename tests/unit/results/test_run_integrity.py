@@ -22,7 +22,7 @@ from labkit.errors import RunDamaged, RunUnreadable
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover import findings
 from labkit.experiments.streaming_replication import findings as streaming
-from labkit.ha.failover import readback
+from labkit.failover import readback
 from labkit.results.checkers import audit, completeness
 from labkit.results.schema.events import NodeSnapshot, ServerStalled
 from labkit.results.store import Run, RunStore, read_run

@@ -302,8 +302,8 @@ class ComposeCluster(Cluster):
         nodes' timeline histories show that the undo would discard earlier writes.
         Raises ClusterError if a step fails; until the base backup is complete, the undo is then rolled back.
         """
-        from labkit.ha.failover.compose_undo import FailoverUndo, describe_refusal
-        from labkit.ha.failover.undo_scope import UndoScope
+        from labkit.failover.compose_undo import FailoverUndo, describe_refusal
+        from labkit.failover.undo_scope import UndoScope
 
         if not isinstance(unwrap_numpy(deadline_s), int | float) or not deadline_s > 0:
             raise BadInput(f"deadline_s: {deadline_s!r} is not a number of seconds")

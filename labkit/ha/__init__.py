@@ -1,1 +1,0 @@
-"""High availability: the built-in failover, and HA managers such as Patroni."""
