@@ -18,8 +18,8 @@ import pandas as pd
 import scipy
 
 from labkit.analysis.statistics import intervals
-from labkit.experiments.imported import run_writer
-from labkit.experiments.imported.parsed_log import SECOND_NS, RequestRecording, build_request_rows
+from labkit.importers.request_logs import run_writer
+from labkit.importers.request_logs.parsed_log import SECOND_NS, RequestRecording, build_request_rows
 
 Vector = npt.NDArray[np.float64]
 Noise = Callable[[np.random.Generator], Vector]

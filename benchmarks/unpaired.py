@@ -16,8 +16,8 @@ import pandas as pd
 
 from benchmarks.pieces import DRIFT, NOISES, REQUESTS_PER_S, SECONDS, STEPS, Vector
 from labkit.analysis.statistics import intervals
-from labkit.experiments.imported import run_writer
-from labkit.experiments.imported.parsed_log import SECOND_NS, RequestRecording, build_request_rows
+from labkit.importers.request_logs import run_writer
+from labkit.importers.request_logs.parsed_log import SECOND_NS, RequestRecording, build_request_rows
 
 METRICS = ("requests/s", "mean", "p50", "p99")
 DESIGNS = {

@@ -46,7 +46,6 @@ from .experiments.explain_statements import explain as explain
 from .experiments.failover.drill import FailoverDrill as FailoverDrill
 from .experiments.failover.parameters import Failover as Failover
 from .experiments.failover.runner import run_failover as run_failover
-from .experiments.imported.dataframe_import import from_requests as from_requests
 from .experiments.managed_failover.parameters import ManagedFailover as ManagedFailover
 from .experiments.managed_failover.runner import managed_failover as managed_failover
 from .experiments.max_throughput.parameters import MaxThroughput as MaxThroughput
@@ -77,6 +76,7 @@ from .experiments.threshold_checks import expect as expect
 from .failover import FailoverSteps as FailoverSteps
 from .failover import Policy as Policy
 from .failover import Refused as Refused
+from .importers.request_logs.dataframe_import import from_requests as from_requests
 from .kit.backend.backend import Backend as Backend
 from .kit.backend.backend import find_backend as find_backend
 from .kit.backend.serving_nodes import check_reads as check_reads

@@ -20,8 +20,8 @@ from labkit.analysis.report.run_summary import to_json_records
 from labkit.cli import summary_output, threshold_options
 from labkit.cli.options import add_label_options, as_json_option, full_summary_option, no_report_option
 from labkit.errors import BadInput
-from labkit.experiments.imported import findings, log_import, other_tools, run_writer
-from labkit.experiments.imported.k6 import is_json_log
+from labkit.importers.request_logs import findings, log_import, other_tools, run_writer
+from labkit.importers.request_logs.k6 import is_json_log
 from labkit.loadgen.workloads import SERVICE_ENDPOINTS
 from labkit.results import k6_summary, run_labels
 from labkit.results.checkers import completeness

@@ -34,7 +34,7 @@ _ALL: list[Experiment] = [
 ]
 EXPERIMENTS = {experiment.name: experiment for experiment in _ALL}
 RUN_KINDS = {
-    IMPORTED: NonExperimentRunKind("labkit.experiments.imported", "What do these requests show?", ("tool",)),
+    IMPORTED: NonExperimentRunKind("labkit.importers.request_logs", "What do these requests show?", ("tool",)),
     RECORDING: NonExperimentRunKind(
         "labkit.experiments.recording", "How did the cluster perform during this recording?", ("log",)
     ),

@@ -16,9 +16,9 @@ import pandas as pd
 from labkit._internal import paths
 from labkit._internal.names import API
 from labkit.errors import BadInput
-from labkit.experiments.imported import log_import, parsed_log, pgbench, run_writer
-from labkit.experiments.imported.log_parsing import NotARequestLog
-from labkit.experiments.imported.parsed_log import DEFAULT_VARIANT_NAME, SECOND_NS, ParsedLog, RequestRecording
+from labkit.importers.request_logs import log_import, parsed_log, pgbench, run_writer
+from labkit.importers.request_logs.log_parsing import NotARequestLog
+from labkit.importers.request_logs.parsed_log import DEFAULT_VARIANT_NAME, SECOND_NS, ParsedLog, RequestRecording
 from labkit.results.schema import ImportedBlock
 from labkit.results.store import Run
 

@@ -7,7 +7,7 @@ import pytest
 
 import labkit
 from labkit._internal import secret_masking
-from labkit.experiments.imported import log_import, log_parsing
+from labkit.importers.request_logs import log_import, log_parsing
 
 
 @pytest.mark.parametrize("name", ["DB_PWD", "API_KEY", "jwt", "userPassword", "access_token"])

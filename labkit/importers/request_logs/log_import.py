@@ -13,9 +13,9 @@ from typing import TextIO
 
 from labkit._internal import paths, text_decoding
 from labkit.errors import BadInput
-from labkit.experiments.imported import jmeter, k6, other_tools, parsed_log, pgbench, run_writer
-from labkit.experiments.imported.log_parsing import NotARequestLog
-from labkit.experiments.imported.parsed_log import DEFAULT_VARIANT_NAME, ParsedLog, RequestRecording, sanitize_name
+from labkit.importers.request_logs import jmeter, k6, other_tools, parsed_log, pgbench, run_writer
+from labkit.importers.request_logs.log_parsing import NotARequestLog
+from labkit.importers.request_logs.parsed_log import DEFAULT_VARIANT_NAME, ParsedLog, RequestRecording, sanitize_name
 from labkit.results.store import Run
 
 READERS: dict[str, Callable[[Path, TextIO, str, bool], ParsedLog]] = {

@@ -12,7 +12,7 @@ from fixtures.command_line import invoke
 
 import labkit
 from labkit._internal import paths
-from labkit.experiments.imported.log_import import READERS
+from labkit.importers.request_logs.log_import import READERS
 
 REQUEST_LOGS = {  # the header, a successful request and a failed one; each takes 25 ms and starts at second {0}
     "Locust": (

@@ -6,8 +6,8 @@ import pytest
 
 from labkit._internal import text_decoding
 from labkit.errors import BadInput
-from labkit.experiments.imported import csv_log, parsed_log
-from labkit.experiments.imported.log_parsing import TRUNCATED_ROW
+from labkit.importers.request_logs import csv_log, parsed_log
+from labkit.importers.request_logs.log_parsing import TRUNCATED_ROW
 
 START = "time,success,label,other\n" + "0,true,a,\n" * 20
 """21 lines. The reader takes the first 20 at once, to find the header."""

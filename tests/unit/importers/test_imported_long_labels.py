@@ -7,7 +7,7 @@ import pytest
 
 from labkit.analysis.summaries.plain_text import render_summary, render_table
 from labkit.analysis.summaries.run_comparison import build_comparison_chart, summarize_comparison
-from labkit.experiments.imported.log_import import import_logs
+from labkit.importers.request_logs.log_import import import_logs
 from labkit.results.schema.answer import KeyFigure
 
 pytestmark = pytest.mark.before_release

@@ -17,9 +17,9 @@ from xml.parsers import expat
 import numpy as np
 
 from labkit.errors import BadInput
-from labkit.experiments.imported import csv_log, http_log_recordings, jmeter_duplicates, log_parsing, other_tools
-from labkit.experiments.imported.log_parsing import ArrowColumnBuilder, LogColumns
-from labkit.experiments.imported.parsed_log import ParsedLog
+from labkit.importers.request_logs import csv_log, http_log_recordings, jmeter_duplicates, log_parsing, other_tools
+from labkit.importers.request_logs.log_parsing import ArrowColumnBuilder, LogColumns
+from labkit.importers.request_logs.parsed_log import ParsedLog
 
 _ATTRIBUTES = {
     "ts": "timestamp",

@@ -16,7 +16,7 @@ from fixtures.command_line import invoke
 
 import labkit
 from labkit._internal import paths, text_decoding
-from labkit.experiments.imported.log_import import import_logs, read_log
+from labkit.importers.request_logs.log_import import import_logs, read_log
 
 pytestmark = [pytest.mark.before_release, pytest.mark.slow]
 

@@ -15,9 +15,9 @@ import pandas as pd
 
 from labkit._internal.number_formatting import format_names_or_count, format_quantity
 from labkit._internal.secret_masking import mask_secrets
-from labkit.experiments.imported import log_parsing, parsed_log
-from labkit.experiments.imported.log_parsing import LogColumns
-from labkit.experiments.imported.parsed_log import (
+from labkit.importers.request_logs import log_parsing, parsed_log
+from labkit.importers.request_logs.log_parsing import LogColumns
+from labkit.importers.request_logs.parsed_log import (
     DEFAULT_WORKLOAD,
     MIN_PAUSE_GAPS,
     SECOND_NS,

@@ -18,8 +18,8 @@ import pyarrow.compute as pc
 
 from labkit._internal.secret_masking import mask_tokens
 from labkit.errors import BadInput
-from labkit.experiments.imported.dataframe_import import convert_to_ns, guess_unix_time_unit_ns
-from labkit.experiments.imported.parsed_log import SECOND_NS, check_request_limit, sanitize_name
+from labkit.importers.request_logs.dataframe_import import convert_to_ns, guess_unix_time_unit_ns
+from labkit.importers.request_logs.parsed_log import SECOND_NS, check_request_limit, sanitize_name
 
 MAX_LINE_LENGTH = 1 << 20
 TRUNCATED_ROW = "the file ends in the middle of its last row"

@@ -8,7 +8,7 @@ from fixtures.command_line import invoke
 
 import labkit
 from labkit.analysis.frames.percentile_algorithms import percentiles_from_summaries
-from labkit.experiments.imported.log_import import import_logs
+from labkit.importers.request_logs.log_import import import_logs
 from labkit.results.k6_summary import read_k6_summary
 
 TIMES = {"avg": 4.2, "min": -0.5, "med": 3.1, "max": 88.4}

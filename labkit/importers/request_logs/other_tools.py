@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from labkit._internal import paths
-from labkit.experiments.imported.log_parsing import NotARequestLog
+from labkit.importers.request_logs.log_parsing import NotARequestLog
 
 _HEAD_BYTES = 8192
 _USE_ANOTHER_TOOL = (

@@ -24,7 +24,7 @@ from labkit.analysis.frames import measured_blocks
 from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries import run_comparison
 from labkit.cli import main
-from labkit.experiments.imported.log_import import import_logs, read_log
+from labkit.importers.request_logs.log_import import import_logs, read_log
 
 pytestmark = pytest.mark.slow
 

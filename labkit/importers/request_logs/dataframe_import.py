@@ -13,8 +13,8 @@ import pandas as pd
 from pandas.api import types
 
 from labkit.errors import BadInput
-from labkit.experiments.imported import parsed_log, run_writer
-from labkit.experiments.imported.parsed_log import (
+from labkit.importers.request_logs import parsed_log, run_writer
+from labkit.importers.request_logs.parsed_log import (
     DEFAULT_VARIANT_NAME,
     DEFAULT_WORKLOAD,
     SECOND_NS,

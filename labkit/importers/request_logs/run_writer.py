@@ -26,7 +26,7 @@ from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, compute_interval_widening_factor
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.errors import BadInput
-from labkit.experiments.imported.parsed_log import (
+from labkit.importers.request_logs.parsed_log import (
     DEFAULT_VARIANT_NAME,
     MIN_PAUSE_GAPS,
     SECOND_NS,

@@ -26,8 +26,8 @@ from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries import caveats, client_bound_throughput, measures, paired_changes, read_load_summary
 from labkit.analysis.summaries.caveats import LOG_WARNING_TAG
 from labkit.analysis.thresholds import measurements, parser
-from labkit.experiments.imported.findings import list_imported_blocks, list_unpaired_variants
-from labkit.experiments.imported.parsed_log import DEFAULT_WORKLOAD
+from labkit.importers.request_logs.findings import list_imported_blocks, list_unpaired_variants
+from labkit.importers.request_logs.parsed_log import DEFAULT_WORKLOAD
 from labkit.results.schema import ImportedBlock
 from labkit.results.schema.answer import Answer, BetterDirection, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run

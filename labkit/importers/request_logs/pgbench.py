@@ -20,8 +20,8 @@ import pandas as pd
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
-from labkit.experiments.imported import log_parsing
-from labkit.experiments.imported.parsed_log import (
+from labkit.importers.request_logs import log_parsing
+from labkit.importers.request_logs.parsed_log import (
     DEFAULT_WORKLOAD,
     SECOND_NS,
     UNKNOWN_NS,

@@ -21,8 +21,8 @@ import pyarrow.compute as pc
 import pyarrow.csv
 
 from labkit.errors import BadInput
-from labkit.experiments.imported import log_parsing
-from labkit.experiments.imported.log_parsing import MAX_LINE_LENGTH, TRUNCATED_ROW, ArrowColumnBuilder, LogColumns
+from labkit.importers.request_logs import log_parsing
+from labkit.importers.request_logs.log_parsing import MAX_LINE_LENGTH, TRUNCATED_ROW, ArrowColumnBuilder, LogColumns
 
 Mask = npt.NDArray[np.bool_]
 Int64Array = npt.NDArray[np.int64]

@@ -15,8 +15,8 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.experiments.imported.log_parsing import LogColumns
-from labkit.experiments.imported.parsed_log import detect_coarse_clock_resolution_ns
+from labkit.importers.request_logs.log_parsing import LogColumns
+from labkit.importers.request_logs.parsed_log import detect_coarse_clock_resolution_ns
 
 Int64Array = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]

@@ -16,8 +16,8 @@ from benchmarks import unpaired
 from labkit._internal import paths
 from labkit.analysis.charts import ChangeChart
 from labkit.cli import main
-from labkit.experiments.imported import findings, run_writer
-from labkit.experiments.imported.log_import import import_logs
+from labkit.importers.request_logs import findings, run_writer
+from labkit.importers.request_logs.log_import import import_logs
 
 pytestmark = [pytest.mark.before_release, pytest.mark.slow]
 
