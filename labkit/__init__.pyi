@@ -61,8 +61,6 @@ from .experiments.read_consistency.parameters import ReadConsistency as ReadCons
 from .experiments.read_consistency.runner import read_consistency as read_consistency
 from .experiments.read_scaling.parameters import ReadScaling as ReadScaling
 from .experiments.read_scaling.runner import read_scaling as read_scaling
-from .experiments.recording.recorder import Recording as Recording
-from .experiments.recording.recorder import record as record
 from .experiments.routing.parameters import Routing as Routing
 from .experiments.routing.runner import routing as routing
 from .experiments.run_by_name import run as run
@@ -76,6 +74,8 @@ from .experiments.threshold_checks import expect as expect
 from .failover import FailoverSteps as FailoverSteps
 from .failover import Policy as Policy
 from .failover import Refused as Refused
+from .importers.recording.recorder import Recording as Recording
+from .importers.recording.recorder import record as record
 from .importers.request_logs.dataframe_import import from_requests as from_requests
 from .kit.backend.backend import Backend as Backend
 from .kit.backend.backend import find_backend as find_backend

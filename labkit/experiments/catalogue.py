@@ -36,7 +36,7 @@ EXPERIMENTS = {experiment.name: experiment for experiment in _ALL}
 RUN_KINDS = {
     IMPORTED: NonExperimentRunKind("labkit.importers.request_logs", "What do these requests show?", ("tool",)),
     RECORDING: NonExperimentRunKind(
-        "labkit.experiments.recording", "How did the cluster perform during this recording?", ("log",)
+        "labkit.importers.recording", "How did the cluster perform during this recording?", ("log",)
     ),
 }
 

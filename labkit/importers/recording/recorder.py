@@ -15,7 +15,7 @@ from labkit._internal.progress import log as logger
 from labkit.clusters import config_snapshot, connection_reuse, operation_events
 from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput, LabkitError, RunError
-from labkit.experiments.recording import request_log
+from labkit.importers.recording import request_log
 from labkit.importers.request_logs.parsed_log import sanitize_name
 from labkit.kit.background_run import BackgroundRun
 from labkit.kit.measuring.live_display import chart_without_load, validate_live
