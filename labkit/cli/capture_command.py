@@ -14,7 +14,7 @@ from labkit._internal.number_formatting import UNKNOWN, format_percent, format_q
 from labkit.cli.options import as_json_option, print_result
 
 if TYPE_CHECKING:
-    from labkit.loadgen.capture.workload_builder import CapturedWorkload
+    from labkit.importers.capture.workload_builder import CapturedWorkload
 
 _MAX_SCRIPTS_SHOWN, _LINE_WIDTH = 10, 120
 
@@ -54,7 +54,7 @@ def capture_command(
 
     The scripts contain values from your tables or your log, so only you can read the output folder.
     """
-    from labkit.loadgen.capture import workload_builder  # imported late, because it loads sqlglot
+    from labkit.importers.capture import workload_builder  # imported late, because it loads sqlglot
     from labkit.loadgen.workloads.script.script_files import WEIGHTS_FILE
 
     request = workload_builder.CaptureRequest(output, logs, seconds, database, encoding, most, values)
@@ -85,7 +85,7 @@ def _format_percentage(part: float, total: float) -> str:
 
 
 def _format_capture_summary(workload: CapturedWorkload) -> Iterator[str]:
-    from labkit.loadgen.capture.log_reader import summarize_entry_counts
+    from labkit.importers.capture.log_reader import summarize_entry_counts
 
     def format_shares(calls: float, time_ms: float) -> str:
         return f"{_format_percentage(calls, workload.calls):>8} {_format_percentage(time_ms, workload.time_ms):>8}"

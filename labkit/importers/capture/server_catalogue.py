@@ -15,7 +15,7 @@ from psycopg import generators, pq
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit.errors import BadInput, ClusterError
-from labkit.loadgen.capture.normalization import INVALID_UTF8, UnusableStatement
+from labkit.importers.capture.normalization import INVALID_UTF8, UnusableStatement
 
 _DATABASE_INFO: Final = """SELECT current_database(), (SELECT extnamespace::regnamespace FROM pg_catalog.pg_extension
   WHERE extname = 'pg_stat_statements')"""

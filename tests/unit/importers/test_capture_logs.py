@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from labkit.errors import BadInput
-from labkit.loadgen.capture import normalization
+from labkit.importers.capture import normalization
 from labkit.loadgen.workloads.script.script_files import read_script_mix
 
 PREFIX = "2026-01-01 10:00:00.000 UTC [7] app@shop "

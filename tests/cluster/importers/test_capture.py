@@ -257,5 +257,5 @@ def test_capture_with_the_seconds_option_counts_only_the_calls_within_that_windo
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop.send_mix(2)
-    monkeypatch.setattr("labkit.loadgen.capture.workload_builder.sleep", lambda _: shop.send_mix(1))
+    monkeypatch.setattr("labkit.importers.capture.workload_builder.sleep", lambda _: shop.send_mix(1))
     assert matches_mix(capture(shop.uri("watcher"), tmp_path / "w", "--seconds", 60))

@@ -28,7 +28,7 @@ from labkit._internal.statement_log.calls import (
 from labkit._internal.statement_log.entries import parse_entries
 from labkit._internal.statement_log.wrappers import MAX_LINE_CHARS, strip_terminal_formatting
 from labkit.errors import BadInput
-from labkit.loadgen.capture.normalization import INVALID_UTF8, StatementAggregator
+from labkit.importers.capture.normalization import INVALID_UTF8, StatementAggregator
 
 _TRUNCATED: Final = (
     "may be truncated: the log ends there, a syslog chunk is missing, or the next line is not as PostgreSQL wrote it; "

@@ -22,16 +22,21 @@ from labkit._internal.number_formatting import MIB, format_quantity, join_with_a
 from labkit._internal.progress import show_step_in_notebook
 from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, read_connection_strings
 from labkit.errors import BadInput
-from labkit.loadgen.capture import sql_analysis, value_sampling
-from labkit.loadgen.capture.log_reader import LogReader, summarize_entry_counts
-from labkit.loadgen.capture.normalization import StatementAggregator, StatementTotals, UnusableStatement, normalize_sql
-from labkit.loadgen.capture.server_catalogue import (
+from labkit.importers.capture import sql_analysis, value_sampling
+from labkit.importers.capture.log_reader import LogReader, summarize_entry_counts
+from labkit.importers.capture.normalization import (
+    StatementAggregator,
+    StatementTotals,
+    UnusableStatement,
+    normalize_sql,
+)
+from labkit.importers.capture.server_catalogue import (
     CATALOGUE_QUERIES,
     STATISTICS_QUERIES,
     ServerCatalogue,
     open_catalogue,
 )
-from labkit.loadgen.capture.value_sampling import ScriptBodyBuilder, parameterize_statement
+from labkit.importers.capture.value_sampling import ScriptBodyBuilder, parameterize_statement
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.script_files import MAX_SCRIPT_MIB, MAX_SCRIPTS, WEIGHTS_FILE
 

@@ -13,8 +13,8 @@ import sqlglot
 from sqlglot import exp
 from sqlglot.dialects.postgres import Postgres
 
-from labkit.loadgen.capture.normalization import PLACEHOLDER
-from labkit.loadgen.capture.server_catalogue import ColumnInfo, RelationInfo, ServerCatalogue
+from labkit.importers.capture.normalization import PLACEHOLDER
+from labkit.importers.capture.server_catalogue import ColumnInfo, RelationInfo, ServerCatalogue
 
 _Node = exp.Expr
 _SCOPES: Final = (exp.Select, exp.Update, exp.Delete, exp.Insert, exp.Merge)

@@ -25,8 +25,8 @@ from sqlglot import exp
 
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.secret_masking import SECRET_COLUMN
-from labkit.loadgen.capture import sql_analysis
-from labkit.loadgen.capture.normalization import (
+from labkit.importers.capture import sql_analysis
+from labkit.importers.capture.normalization import (
     NUMBER,
     PLACEHOLDER,
     SQUASHED_LIST_SUFFIX,
@@ -38,8 +38,8 @@ from labkit.loadgen.capture.normalization import (
     quote_literal,
     unquote_literal,
 )
-from labkit.loadgen.capture.server_catalogue import ColumnInfo, ServerCatalogue
-from labkit.loadgen.capture.sql_analysis import ColumnResolver, ParameterUse
+from labkit.importers.capture.server_catalogue import ColumnInfo, ServerCatalogue
+from labkit.importers.capture.sql_analysis import ColumnResolver, ParameterUse
 from labkit.loadgen.workloads.script.parser import AUTOMATIC_VARIABLES
 
 MAX_BRANCHES: Final = 20
