@@ -15,15 +15,16 @@ from labkit._internal import paths, text_decoding
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.names import GET_USER
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.report import k6_comparison, run_report
+from labkit.analysis.report import run_report
 from labkit.analysis.report.run_summary import to_json_records
 from labkit.cli import summary_output, threshold_options
 from labkit.cli.options import add_label_options, as_json_option, full_summary_option, no_report_option
 from labkit.errors import BadInput
+from labkit.importers.k6_summaries import comparison, summary_file
 from labkit.importers.request_logs import findings, log_import, other_tools, run_writer
 from labkit.importers.request_logs.k6 import is_json_log
 from labkit.loadgen.workloads import SERVICE_ENDPOINTS
-from labkit.results import k6_summary, run_labels
+from labkit.results import run_labels
 from labkit.results.checkers import completeness
 from labkit.results.schema import GeneratorSummary
 from labkit.results.store import open_run
@@ -125,7 +126,7 @@ def _is_k6_log(argument: str) -> bool:
 
 
 def _is_k6_summary_file(file: Path) -> bool:
-    return file.is_file() and not _begins_like_k6_log(file) and k6_summary.looks_like_summary(file)
+    return file.is_file() and not _begins_like_k6_log(file) and summary_file.looks_like_summary(file)
 
 
 def _expand_pattern(path: Path) -> list[Path]:
@@ -160,7 +161,7 @@ def _reject_inapplicable_options(is_inapplicable: Callable[[str], bool], reason:
 def _read_k6_summaries(file: Path) -> list[GeneratorSummary]:
     """Read a file's k6 summaries. Raises BadInput, which names the tool if another load generator wrote the file."""
     try:
-        return k6_summary.read_k6_summaries(file)
+        return summary_file.read_k6_summaries(file)
     except BadInput as error:
         head = ""
         with contextlib.suppress(BadInput, OSError):
@@ -193,24 +194,24 @@ def _read_named_summaries(arguments: Sequence[str]) -> dict[str, GeneratorSummar
 
 def _print_k6_summaries(files: Sequence[str], workload: str, run_names: Sequence[str], *, as_json: bool) -> None:
     tests = _read_named_summaries(files)
-    runs = [*map(open_run, run_names)] or list(filter(None, [k6_comparison.find_newest_comparable_run(workload)]))
+    runs = [*map(open_run, run_names)] or list(filter(None, [comparison.find_newest_comparable_run(workload)]))
     if error := next(filter(None, map(completeness.make_no_results_error, runs)), None):
         raise error
     for run in runs:
         run._warn_if_sample()
-    figures = k6_comparison.collect_k6_and_run_results(tests, workload, runs)
+    figures = comparison.collect_k6_and_run_results(tests, workload, runs)
     click.echo(
         json.dumps(to_json_records(figures), ensure_ascii=False, indent=1)
         if as_json
-        else k6_comparison.format_k6_comparison_table(figures).to_string()
+        else comparison.format_k6_comparison_table(figures).to_string()
     )
-    for name in (name for name, test in tests.items() if isinstance(test, k6_summary.IterationSummary)):
+    for name in (name for name, test in tests.items() if isinstance(test, summary_file.IterationSummary)):
         remark = "its figures count iterations. Latency is omitted, because an iteration includes the script's sleep"
         click.echo(f"{name} has no HTTP requests: {remark}.", err=True)
     for name, test in tests.items():
-        if isinstance(test, k6_summary.FailedChecksSummary):
+        if isinstance(test, summary_file.FailedChecksSummary):
             failed = format_quantity(test.failed_checks, "k6 check")
             click.echo(f"Warning: {failed} failed in {name}: errors count only failed requests.", err=True)
-        elif isinstance(test, k6_summary.UncountedErrorsSummary):
+        elif isinstance(test, summary_file.UncountedErrorsSummary):
             remark = "its errors are unknown, and its figures include any failed requests"
             click.echo(f"Warning: {name} has neither http_req_failed nor checks: {remark}.", err=True)

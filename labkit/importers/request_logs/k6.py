@@ -19,10 +19,10 @@ import pyarrow.compute as pc
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
+from labkit.importers.k6_summaries.summary_file import describe_dropped_iterations
 from labkit.importers.request_logs import csv_log, http_log_recordings, log_parsing, other_tools
 from labkit.importers.request_logs.log_parsing import ArrowColumnBuilder, LogColumns
 from labkit.importers.request_logs.parsed_log import ParsedLog, sanitize_name
-from labkit.results.k6_summary import describe_dropped_iterations
 
 _REQUEST, _DROPPED, _CHECKS = "http_req_duration", "dropped_iterations", "checks"
 _REQUIRED_COLUMNS = ["metric_name", "timestamp", "metric_value"]

@@ -31,13 +31,13 @@ from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.system import external_commands, machine
 from labkit.errors import BadInput, LoadError
+from labkit.importers.k6_summaries import summary_file as summaries
 from labkit.loadgen.generator import k6_executable
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads import SERVICE_ENDPOINTS
 from labkit.loadgen.workloads.base import HttpWorkload, ReadWorkload
-from labkit.results import k6_summary as summaries
 from labkit.results.schema import SQLSTATE_UNEXPLAINED, LoadStats
 
 _TEMP_PREFIX = "labkit-k6-"

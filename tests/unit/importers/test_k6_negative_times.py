@@ -8,8 +8,8 @@ from fixtures.command_line import invoke
 
 import labkit
 from labkit.analysis.frames.percentile_algorithms import percentiles_from_summaries
+from labkit.importers.k6_summaries.summary_file import read_k6_summary
 from labkit.importers.request_logs.log_import import import_logs
-from labkit.results.k6_summary import read_k6_summary
 
 TIMES = {"avg": 4.2, "min": -0.5, "med": 3.1, "max": 88.4}
 METRICS = {"http_req_duration": TIMES, "iteration_duration": TIMES, "http_reqs": {"count": 300, "rate": 10}}

@@ -22,7 +22,7 @@ from labkit._internal.input_files import read_text
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput
-from labkit.results.k6_printed_summary import has_printed_metrics, parse_printed_summaries
+from labkit.importers.k6_summaries.printed_summary import has_printed_metrics, parse_printed_summaries
 from labkit.results.schema import GeneratorSummary
 
 log = logging.getLogger(__name__)

@@ -8,7 +8,7 @@ import pytest
 from fixtures.command_line import invoke
 
 import labkit
-from labkit.results.k6_summary import read_k6_summaries, read_k6_summary
+from labkit.importers.k6_summaries.summary_file import read_k6_summaries, read_k6_summary
 
 OLD = """
      █ setup

@@ -19,7 +19,7 @@ from labkit.analysis.frames.measured_blocks import MeasuredBlock
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.errors import RunUnreadable
-from labkit.results.k6_summary import IterationSummary, UncountedErrorsSummary
+from labkit.importers.k6_summaries.summary_file import IterationSummary, UncountedErrorsSummary
 from labkit.results.schema import GeneratorSummary, LoadBlock
 from labkit.results.schema.imported import IMPORTED, RECORDING
 from labkit.results.store import Run, RunStore, read_run

@@ -19,7 +19,7 @@ from labkit.analysis import export, frames
 from labkit.analysis.frames.percentile_algorithms import percentiles_from_summaries
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
-from labkit.results import k6_summary
+from labkit.importers.k6_summaries import summary_file
 from labkit.results.schema import SQLSTATE_UNEXPLAINED, GeneratorSummary
 from labkit.results.store import Run
 
@@ -83,7 +83,7 @@ def test_iteration_duration_is_not_reported_as_latency(tmp_path: Path, write_sum
 
 @pytest.mark.parametrize("write_summary", [write_summary_export, write_handle_summary, write_machine_readable])
 def test_all_summary_formats_give_the_same_figures(tmp_path: Path, write_summary: Callable[..., Path]) -> None:
-    found = k6_summary.read_k6_summary(write_summary(tmp_path / "summary.json", METRICS))
+    found = summary_file.read_k6_summary(write_summary(tmp_path / "summary.json", METRICS))
     assert (found.measured_s, found.requests, found.errors) == (30.0, 3000, 0)
     assert found.percentiles_ms == {"0": 0.5, "50": 11.0, "90": 20.0, "95": 25.5, "100": 90.0}
     assert (found.mean_ms, found.turn_ms) == (12.5, 14.0)
@@ -92,10 +92,10 @@ def test_all_summary_formats_give_the_same_figures(tmp_path: Path, write_summary
 @pytest.mark.parametrize("write_summary", [write_summary_export, write_machine_readable])
 def test_latencies_come_from_successful_requests_only(tmp_path: Path, write_summary: Callable[..., Path]) -> None:
     some = METRICS | {"http_req_failed": {"passes": 30, "fails": 2970}}
-    found = k6_summary.read_k6_summary(write_summary(tmp_path / "some.json", some))
+    found = summary_file.read_k6_summary(write_summary(tmp_path / "some.json", some))
     assert (found.errors, found.mean_ms) == (30, 13.0)
     every = METRICS | {"http_req_failed": {"passes": 3000, "fails": 0}}
-    found = k6_summary.read_k6_summary(write_summary(tmp_path / "every.json", every))
+    found = summary_file.read_k6_summary(write_summary(tmp_path / "every.json", every))
     assert (found.successes, found.mean_ms, found.percentiles_ms) == (0, None, {})
 
 
@@ -114,7 +114,7 @@ def test_invalid_summary_is_refused_with_file_and_field(tmp_path: Path, metrics:
     file = tmp_path / "summary.json"
     file.write_text(json.dumps({"metrics": metrics}), encoding="utf-8")
     with pytest.raises(BadInput, match=re.escape(str(file))) as refused:
-        k6_summary.read_k6_summary(file)
+        summary_file.read_k6_summary(file)
     assert names in str(refused.value)
 
 
@@ -122,14 +122,14 @@ def test_invalid_summary_is_refused_with_file_and_field(tmp_path: Path, metrics:
 def test_file_that_is_not_a_k6_summary_is_refused(tmp_path: Path, content: str) -> None:
     (tmp_path / "summary.json").write_text(content, encoding="latin-1")
     with pytest.raises(BadInput, match=r"summary\.json .* k6"):
-        k6_summary.read_k6_summary(tmp_path / "summary.json")
+        summary_file.read_k6_summary(tmp_path / "summary.json")
 
 
 def test_k6_export_round_trips_through_the_summary_reader(make_run: Callable[..., Run]) -> None:
     run = make_run(failures={("get-user", "primary-only"): 7})
     file = export.export_run(run, "k6")
     for row in frames.headline(run).itertuples():
-        found = k6_summary.read_k6_summary(file, f"workload:{row.workload},arm:{row.arm}")
+        found = summary_file.read_k6_summary(file, f"workload:{row.workload},arm:{row.arm}")
         assert (found.requests, found.errors) == (row.requests, row.errors)
         assert found.measured_s == pytest.approx(row.measured_s)
         summary = [found.mean_ms, *(found.percentiles_ms[percent] for percent in ("50", "90", "95", "99", "100"))]
@@ -215,7 +215,7 @@ def test_dropped_iterations_of_a_summary_cause_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, write_summary: Callable[..., Path], count: object
 ) -> None:
     file = write_summary(tmp_path / "summary.json", METRICS | {"dropped_iterations": {"count": count, "rate": 1}})
-    assert k6_summary.read_k6_summaries(file)[0].requests == 3000
+    assert summary_file.read_k6_summaries(file)[0].requests == 3000
     assert ["6,000 iterations" in message for message in caplog.messages] == ([True] if count == 6000 else [])
 
 
