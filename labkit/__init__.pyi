@@ -12,6 +12,7 @@ from .analysis.frames import reference as reference
 from .analysis.report import sentences as sentences
 from .analysis.report.run_report import report as report
 from .analysis.run_answers import verdicts as verdicts
+from .analysis.run_comparison import compare as compare
 from .analysis.run_methods import headline as headline
 from .analysis.statistics.bottleneck import bottleneck as bottleneck
 from .analysis.statistics.bottleneck import interventions as interventions
@@ -64,7 +65,6 @@ from .experiments.read_scaling.runner import read_scaling as read_scaling
 from .experiments.routing.parameters import Routing as Routing
 from .experiments.routing.runner import routing as routing
 from .experiments.run_by_name import run as run
-from .experiments.run_comparison import compare as compare
 from .experiments.runs_to_compare import sides_of as sides_of
 from .experiments.service.parameters import ThroughAService as ThroughAService
 from .experiments.service.runner import through_a_service as through_a_service
