@@ -43,7 +43,6 @@ from .experiments.cpu_budget.parameters import CpuBudget as CpuBudget
 from .experiments.cpu_budget.runner import cpu_budget as cpu_budget
 from .experiments.durability_matrix.parameters import DurabilityMatrix as DurabilityMatrix
 from .experiments.durability_matrix.runner import durability_matrix as durability_matrix
-from .experiments.explain_statements import explain as explain
 from .experiments.failover.drill import FailoverDrill as FailoverDrill
 from .experiments.failover.parameters import Failover as Failover
 from .experiments.failover.runner import run_failover as run_failover
@@ -81,6 +80,7 @@ from .kit.backend.backend import Backend as Backend
 from .kit.backend.backend import find_backend as find_backend
 from .kit.backend.serving_nodes import check_reads as check_reads
 from .kit.backend.user_fitting import fit_users as fit_users
+from .kit.explain_statements import explain as explain
 from .kit.http_api import ApiRequest as ApiRequest
 from .kit.http_api import ApiResponse as ApiResponse
 from .kit.http_api import HttpApi as HttpApi

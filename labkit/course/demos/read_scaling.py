@@ -12,7 +12,7 @@ from labkit.analysis.charts import Chart, StackedCharts
 from labkit.analysis.charts.markup import render_titled_figure, tag
 from labkit.analysis.summaries.explain_diagnosis import TimingDiagnosis, list_scan_types
 from labkit.course.demos.base import Demo, DemoButton, DemoView
-from labkit.experiments.explain_statements import explain
+from labkit.kit.explain_statements import explain
 from labkit.kit.measuring import user_scripts
 from labkit.kit.temporary.factory import cluster
 from labkit.loadgen.explain import BoundStatement, fetch_plan_text

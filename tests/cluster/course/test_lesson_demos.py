@@ -14,7 +14,7 @@ from labkit.course.demos.concurrency_sweep import PoolSaturationDemo
 from labkit.course.demos.read_scaling import ExplainComparisonDemo
 from labkit.course.demos.routing import HEALTH_CHECKED, ROUND_ROBIN, ReplicaFailureDemo
 from labkit.errors import BadInput
-from labkit.experiments.explain_statements import explain
+from labkit.kit.explain_statements import explain
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("lab_data")]
 EXPLAIN = "EXPLAIN (ANALYZE, BUFFERS) on both"

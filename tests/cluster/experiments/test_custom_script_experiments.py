@@ -119,7 +119,7 @@ def test_scripts_on_attached_servers_run_read_only_as_an_unprivileged_user(
 def test_write_scripts_go_to_the_primary_and_read_scripts_to_the_nodes_under_test(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("labkit.experiments.explain_statements.EXPLAIN_BUDGET_S", 0.01)
+    monkeypatch.setattr("labkit.kit.explain_statements.EXPLAIN_BUDGET_S", 0.01)
     made = make_cluster(replicas=1)
     asked = {"cluster": "own", "replicas": 1, "workload": "simple-update", "setup": "1"} | QUICK
     shown = dry_run(asked)

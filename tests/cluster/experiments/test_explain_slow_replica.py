@@ -15,9 +15,9 @@ import labkit
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.experiments import explain_statements
 from labkit.experiments.read_scaling import findings
 from labkit.experiments.read_scaling.summary import summarize_run
+from labkit.kit import explain_statements
 from labkit.loadgen.explain import ReplayConflict, time_concurrent_cpu_query
 from labkit.loadgen.workloads.script import validation
 from labkit.loadgen.workloads.script.parser import parse_script

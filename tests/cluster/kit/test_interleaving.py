@@ -12,7 +12,7 @@ import labkit
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis.statistics import compare
 from labkit.clusters.waiting import wait_until
-from labkit.experiments import explain_statements
+from labkit.kit import explain_statements
 from labkit.kit.measuring import interleaved_time_slices
 from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.loadgen.generator.generator_pool import GeneratorPool
