@@ -52,7 +52,6 @@ from .experiments.max_throughput.parameters import MaxThroughput as MaxThroughpu
 from .experiments.max_throughput.runner import max_throughput as max_throughput
 from .experiments.measuring_honestly.parameters import MeasuringHonestly as MeasuringHonestly
 from .experiments.measuring_honestly.runner import measuring_honestly as measuring_honestly
-from .experiments.notebook_results import collect as collect
 from .experiments.promotion_crash.parameters import PromotionCrash as PromotionCrash
 from .experiments.promotion_crash.runner import promotion_crash as promotion_crash
 from .experiments.quorum_commit.parameters import QuorumCommit as QuorumCommit
@@ -64,7 +63,6 @@ from .experiments.read_scaling.runner import read_scaling as read_scaling
 from .experiments.routing.parameters import Routing as Routing
 from .experiments.routing.runner import routing as routing
 from .experiments.run_by_name import run as run
-from .experiments.runs_to_compare import sides_of as sides_of
 from .experiments.service.parameters import ThroughAService as ThroughAService
 from .experiments.service.runner import through_a_service as through_a_service
 from .experiments.streaming_replication.parameters import StreamingReplication as StreamingReplication
@@ -89,6 +87,8 @@ from .kit.load_tests import BackgroundLoad as BackgroundLoad
 from .kit.load_tests import background_load as background_load
 from .kit.load_tests import load_test as load_test
 from .kit.measuring.user_scripts import dry_run as dry_run
+from .kit.notebooks.notebook_results import collect as collect
+from .kit.notebooks.runs_to_compare import sides_of as sides_of
 from .kit.row_audit import RowAudit as RowAudit
 from .kit.row_audit import audit as audit
 from .kit.seeding import seed as seed

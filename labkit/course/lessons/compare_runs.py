@@ -17,7 +17,7 @@ from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.errors import BadInput
 from labkit.experiments import run_by_name
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.runs_to_compare import sides_of
+from labkit.kit.notebooks.runs_to_compare import sides_of
 from labkit.kit.parameters import notebook_parameters
 from labkit.kit.parameters.base import Parameters
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
