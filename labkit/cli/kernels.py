@@ -31,4 +31,4 @@ class PrivateKernel(ServerKernelManager):  # type: ignore[misc]
         if "ipykernel_launcher" not in command:
             return command
         command.append("--HistoryManager.hist_file=:memory:")  # other users could read a history file
-        return [*command, "--ext", "labkit._internal.tracebacks"] if command[0] == sys.executable else command
+        return [*command, "--ext", "labkit.kit.notebooks.tracebacks"] if command[0] == sys.executable else command

@@ -7,10 +7,10 @@ import sys
 from typing import TYPE_CHECKING, Literal, overload
 
 from labkit._internal import progress
-from labkit._internal.error_scrolling import scroll_to_error
-from labkit._internal.lab_scrolling import follow_running_lab
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
+from labkit.kit.notebooks.error_scrolling import scroll_to_error
+from labkit.kit.notebooks.lab_scrolling import follow_running_lab
 from labkit.labs.base_job import BaseJob
 from labkit.labs.lab_job import LabJob
 from labkit.labs.lab_parameters import LAB_PARAMETERS, IndexLab, OwnStackLab

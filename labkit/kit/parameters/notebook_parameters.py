@@ -11,10 +11,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from labkit._internal import tracebacks
 from labkit._internal.notice_records import print_and_record
 from labkit._internal.progress import print_notice
 from labkit.errors import BadInput
+from labkit.kit.notebooks import tracebacks
 
 _PAPERMILL_HEADER = "# Parameters"
 _NEAR_MISS_RATIO = 0.8

@@ -15,8 +15,8 @@ from types import TracebackType
 from typing import Any
 
 from labkit._internal import paths
-from labkit._internal.error_scrolling import scroll_to_error
 from labkit.errors import format_caller_line
+from labkit.kit.notebooks.error_scrolling import scroll_to_error
 
 
 def install_exception_handler() -> None:
@@ -43,7 +43,7 @@ def _show_exception(
 def _format_short_message(error: BaseException) -> str:
     """Return the one-line message for an error; "" if it is unrelated to labkit, or is a bug in labkit."""
     frames = traceback.extract_tb(error.__traceback__)
-    in_labkit = any(Path(frame.filename).is_relative_to(Path(__file__).parents[1]) for frame in frames)
+    in_labkit = any(Path(frame.filename).is_relative_to(paths.PACKAGE) for frame in frames)
     if isinstance(error, NameError):
         if in_labkit or error.name not in _find_names_defined_by_lessons():
             return ""

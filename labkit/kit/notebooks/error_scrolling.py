@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from labkit._internal import progress
-from labkit._internal.lab_scrolling import announce_cell
+from labkit.kit.notebooks.lab_scrolling import announce_cell
 
 
 def scroll_to_error(result: Any) -> None:
