@@ -9,8 +9,8 @@ import pandas as pd
 from markupsafe import Markup
 
 from labkit._internal.full_text_frame import FullTextFrame
-from labkit._internal.markdown_text import escape_markdown
 from labkit.analysis.charts.markup import tag
+from labkit.analysis.report.markdown_text import escape_markdown
 from labkit.analysis.summaries.html import render_inline_code
 
 _LEFT, _RIGHT = "text-align: left", "text-align: right"

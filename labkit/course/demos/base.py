@@ -11,10 +11,11 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
-from labkit._internal import exit_hooks, interrupts, running_demos
+from labkit._internal import exit_hooks, interrupts
 from labkit._internal.progress import is_interactive_notebook
 from labkit.analysis.charts import Chart
 from labkit.errors import LabkitError
+from labkit.kit.measuring import running_demos
 
 IDLE_TIMEOUT_S = 120.0
 """A demo stops when no button has been pressed for this long."""

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from labkit._internal import interrupts, paths, running_demos
+from labkit._internal import interrupts, paths
 from labkit._internal.log_values import omit_values_from_log
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice, show_step_in_notebook
@@ -44,7 +44,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
 from labkit.kit import up_down
-from labkit.kit.measuring import cluster_for_run, notebook_runs
+from labkit.kit.measuring import cluster_for_run, notebook_runs, running_demos
 from labkit.kit.measuring.capacity_checks import check_resource_limits
 from labkit.kit.measuring.container_limits import read_container_limits
 from labkit.kit.measuring.metrics_sampling import read_network_delay_setting

@@ -11,8 +11,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from labkit._internal.markdown_text import escape_markdown
 from labkit._internal.number_formatting import join_with_and
+from labkit.analysis.report.markdown_text import escape_markdown
 from labkit.labs.hand_in.html_page import CHAPTER_ANCHOR_PREFIX, find_title, parse_markdown
 from labkit.labs.hand_in.masking import SecretMasker
 from labkit.labs.hand_in.outdated import read_records

@@ -12,7 +12,7 @@ from urllib.parse import quote
 import nh3
 from bs4 import BeautifulSoup
 
-from labkit._internal.markdown_text import escape_markdown
+from labkit.analysis.report.markdown_text import escape_markdown
 
 _TableMask = Callable[[list[str], list[list[str]]], tuple[list[str], list[list[str]]]]
 _BLOCK = re.compile(r"^(div|p|pre|[oud]l|li|d[dt]|t[rdh]|table|section|details|summary|center|\w*caption|h\d)$")

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from labkit._internal.markdown_text import escape_markdown
 from labkit._internal.notice_records import remove_notices
+from labkit.analysis.report.markdown_text import escape_markdown
 from labkit.labs.hand_in import outputs, worksheet
 from labkit.labs.hand_in.bundles import BundleConverter
 from labkit.labs.hand_in.execution import HAND_IN_CALL, find_incomplete_cells

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
-from labkit._internal import paths, running_demos
+from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
 from labkit.course.exercises.live_cluster import psql_console
 from labkit.course.exercises.live_cluster.exercise import LiveClusterExercise
@@ -20,6 +20,7 @@ from labkit.course.exercises.ui.submissions import Submission
 from labkit.course.exercises.ui.view import ConsoleOutput, ServerStatus
 from labkit.course.runtime.lesson_spec import load_lesson
 from labkit.errors import BadInput, RunError
+from labkit.kit.measuring import running_demos
 from labkit.results.store import Run, RunStore
 
 _LOG_LINES = 8

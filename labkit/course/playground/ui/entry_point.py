@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from labkit._internal import interrupts, missing_packages, progress, running_demos
+from labkit._internal import interrupts, missing_packages, progress
 from labkit.course.playground.settings import PlaygroundStartupOptions
+from labkit.kit.measuring import running_demos
 
 _BATCH_NOTE = "The playground appears here when this notebook is run by hand. `labkit playground` opens it too."
 
