@@ -29,6 +29,8 @@ INLINE_SCRIPT_NAME = "script"
 
 Runs are compared by workload name, so a fixed name lets the user compare two versions of a script.
 """
+REGISTER_TABLE = "labkit_registers"
+"""The table that the sessions of the read-consistency experiment write."""
 LOAD_TEST = "load-test"
 """The experiment name recorded for runs of `labkit.load_test` and `labkit.background_load`."""
 REGISTERS: Final = "registers"

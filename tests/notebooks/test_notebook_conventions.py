@@ -16,7 +16,7 @@ from labkit.analysis.report.template import read_template_cells
 from labkit.course import outline
 from labkit.course.runtime.lesson_spec import load_lesson
 from labkit.experiments.catalogue import EXPERIMENTS, get_default_parameters
-from labkit.loadgen.generator.sessions import register_table
+from labkit.experiments.read_consistency.sessions import register_table
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.loadgen.workloads.get_user import GetUserWorkload
 from labkit.loadgen.workloads.search_users import SearchUsersWorkload

@@ -22,6 +22,9 @@ from labkit.clusters.system import binaries
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.read_consistency.fault_scenarios import DEADLINE_S, FaultScenario
 from labkit.experiments.read_consistency.parameters import CONTROL_POLICY, ReadConsistency
+from labkit.experiments.read_consistency.sessions import register_table
+from labkit.experiments.read_consistency.sessions.background import run_background_sessions
+from labkit.experiments.read_consistency.sessions.spec import SessionWorkload
 from labkit.kit import up_down
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.capacity_checks import check_session_connection_limit
@@ -29,9 +32,6 @@ from labkit.kit.measuring.metrics_sampling import sample_host_cpu
 from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster, preserve_sync_replication
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.sessions import register_table
-from labkit.loadgen.generator.sessions.background import run_background_sessions
-from labkit.loadgen.generator.sessions.spec import SessionWorkload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results.checkers import consistency

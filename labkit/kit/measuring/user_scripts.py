@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from labkit._internal.names import INSERT
+from labkit._internal.names import INSERT, REGISTER_TABLE
 from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import stall_diagnosis, table_ownership
@@ -24,7 +24,6 @@ from labkit.kit.parameters.load_parameters import ReadLoadParameters, ScriptPara
 from labkit.kit.parameters.server_parameters import ClusterParameters
 from labkit.loadgen.dataset import DatasetSpec, pgbench
 from labkit.loadgen.generator import server_limits
-from labkit.loadgen.generator.sessions import register_table
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
@@ -310,9 +309,7 @@ def _describe_load(p: ScriptParameters, serving: Mapping[Arm, ServingNodes], clu
     if not serving:
         nodes = ", ".join(f"{node.name} ({node.host}:{node.port})" for node in cluster.nodes)
         lines.append(f"  up to {p.session_connections_per_node} to each of {nodes}")
-        lines.append(
-            f"Sessions also write a table of their own on {primary.name}, {register_table.TABLE}; the run drops it."
-        )
+        lines.append(f"Sessions also write a table of their own on {primary.name}, {REGISTER_TABLE}; the run drops it.")
     return lines
 
 

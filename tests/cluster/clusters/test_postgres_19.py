@@ -30,10 +30,10 @@ from labkit.errors import LabkitError
 from labkit.experiments.read_consistency import findings
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_consistency.runner import read_consistency
+from labkit.experiments.read_consistency.sessions.node_connections import NodeConnections, NodeTracker
 from labkit.failover import FailoverSteps, Policy, readback, rejoining, surviving_replicas, unreplicated_rows
 from labkit.kit import up_down
 from labkit.loadgen.generator import write_load
-from labkit.loadgen.generator.sessions.node_connections import NodeConnections, NodeTracker
 from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.managers.builtin.node_recovery import recover_node

@@ -26,11 +26,11 @@ from labkit.experiments.read_consistency import fault_scenarios, findings, runne
 from labkit.experiments.read_consistency.guarantees import list_ruled_out_anomalies
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_consistency.runner import read_consistency
+from labkit.experiments.read_consistency.sessions import register_table
+from labkit.experiments.read_consistency.sessions.background import run_background_sessions
 from labkit.kit import up_down
 from labkit.kit.measuring import user_scripts
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.sessions import register_table
-from labkit.loadgen.generator.sessions.background import run_background_sessions
 from labkit.results.schema import ConsistencyBlock
 from labkit.results.store import Run
 

@@ -18,12 +18,12 @@ from fixtures.loads import in_background, targets
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
+from labkit.experiments.read_consistency.sessions import register_table
+from labkit.experiments.read_consistency.sessions.background import run_background_sessions
+from labkit.experiments.read_consistency.sessions.spec import SessionWorkload
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.sessions import register_table
-from labkit.loadgen.generator.sessions.background import run_background_sessions
-from labkit.loadgen.generator.sessions.spec import SessionWorkload
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.loadgen.workloads.script.parser import parse_script

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from labkit._internal import names
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.clusters.table_ownership import is_created_by_labkit, mark_as_created_by_labkit
@@ -12,7 +13,7 @@ from labkit.errors import BadInput
 if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
 
-TABLE = "labkit_registers"
+TABLE = names.REGISTER_TABLE
 
 _LSN_EXPRESSION = "CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_insert_lsn() END"
 WRITE = f"UPDATE {TABLE} SET version = $2 WHERE key = $1"

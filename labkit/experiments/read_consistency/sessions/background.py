@@ -8,11 +8,11 @@ from collections.abc import Iterator, Sequence
 
 from labkit._internal.names import ReadPolicy
 from labkit.clusters.cluster import Cluster
+from labkit.experiments.read_consistency.sessions.event_loop import run_sessions
+from labkit.experiments.read_consistency.sessions.spec import SessionLoadSpec, SessionWorkload
 from labkit.loadgen.generator import target_selection
 from labkit.loadgen.generator.background_job import BackgroundJob
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.sessions.event_loop import run_sessions
-from labkit.loadgen.generator.sessions.spec import SessionLoadSpec, SessionWorkload
 from labkit.loadgen.generator.targets import Target
 from labkit.results import layout
 from labkit.results.schema import LoadStats

@@ -13,12 +13,12 @@ import numpy as np
 from psycopg import OperationalError
 
 from labkit._internal.sync_replication_setting import SyncCommitLevel
+from labkit.experiments.read_consistency.sessions.node_connections import CONNECT_TIMEOUT_S, NodeTracker, NotConnected
 from labkit.loadgen.generator import records, script_transport
 from labkit.loadgen.generator.connections import CONNECTION_ERRORS, RequestFailure
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.script_connection import ScriptConnection
 from labkit.loadgen.generator.script_steps import CompiledScript
-from labkit.loadgen.generator.sessions.node_connections import CONNECT_TIMEOUT_S, NodeTracker, NotConnected
 from labkit.loadgen.generator.socket_polling import IN, OUT
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 

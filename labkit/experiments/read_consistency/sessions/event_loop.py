@@ -11,16 +11,16 @@ import uvloop
 
 from labkit._internal.names import PRIMARY_ONLY
 from labkit.errors import LoadError
-from labkit.loadgen.generator.records import RowBuffer, disable_garbage_collection
-from labkit.loadgen.generator.sessions.node_connections import NodeTracker, NotConnected
-from labkit.loadgen.generator.sessions.script_runner import SessionScripts
-from labkit.loadgen.generator.sessions.session import (
+from labkit.experiments.read_consistency.sessions.node_connections import NodeTracker, NotConnected
+from labkit.experiments.read_consistency.sessions.script_runner import SessionScripts
+from labkit.experiments.read_consistency.sessions.session import (
     RegisterSnapshotObserver,
     Session,
     SharedSessionState,
     open_row_buffers,
 )
-from labkit.loadgen.generator.sessions.spec import SessionLoadSpec
+from labkit.experiments.read_consistency.sessions.spec import SessionLoadSpec
+from labkit.loadgen.generator.records import RowBuffer, disable_garbage_collection
 from labkit.results.schema import LoadStats
 
 _POLL_INTERVAL_S = 0.01

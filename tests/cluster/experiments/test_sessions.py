@@ -11,10 +11,10 @@ from labkit import ReadConsistency
 from labkit._internal.names import ReadPolicy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
+from labkit.experiments.read_consistency.sessions import register_table
+from labkit.experiments.read_consistency.sessions.background import run_background_sessions
+from labkit.experiments.read_consistency.sessions.spec import SessionWorkload
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.sessions import register_table
-from labkit.loadgen.generator.sessions.background import run_background_sessions
-from labkit.loadgen.generator.sessions.spec import SessionWorkload
 from labkit.results.store import Run, RunStore
 
 WORKLOAD = SessionWorkload.from_parameters(

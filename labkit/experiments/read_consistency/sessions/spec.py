@@ -7,8 +7,8 @@ from pathlib import Path
 
 from labkit._internal.names import ReadPolicy
 from labkit._internal.sync_replication_setting import SyncCommitLevel
+from labkit.experiments.read_consistency.sessions.policies import POLL_S
 from labkit.loadgen.generator.targets import Target
-from labkit.loadgen.routing.session_policies import POLL_S
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 

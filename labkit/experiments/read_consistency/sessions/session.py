@@ -19,19 +19,19 @@ from typing import Any
 import asyncpg
 
 from labkit.clusters.wal import find_last_record_end
-from labkit.loadgen.generator import records
-from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
-from labkit.loadgen.generator.records import FAIL, OK, UNKNOWN, RowBuffer
-from labkit.loadgen.generator.sessions import register_table
-from labkit.loadgen.generator.sessions.node_connections import (
+from labkit.experiments.read_consistency.sessions import policies as routing
+from labkit.experiments.read_consistency.sessions import register_table
+from labkit.experiments.read_consistency.sessions.node_connections import (
     NodeConnections,
     NodeTracker,
     NotConnected,
     wait_for_condition,
 )
-from labkit.loadgen.generator.sessions.script_runner import ScriptFailed, ScriptRunner, SessionScripts
-from labkit.loadgen.generator.sessions.spec import SessionLoadSpec
-from labkit.loadgen.routing import session_policies as routing
+from labkit.experiments.read_consistency.sessions.script_runner import ScriptFailed, ScriptRunner, SessionScripts
+from labkit.experiments.read_consistency.sessions.spec import SessionLoadSpec
+from labkit.loadgen.generator import records
+from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
+from labkit.loadgen.generator.records import FAIL, OK, UNKNOWN, RowBuffer
 from labkit.loadgen.service.pool import CONNECT_ERRORS
 from labkit.results.parquet import ParquetFileWriter
 from labkit.results.schema import OUTCOMES

@@ -12,10 +12,10 @@ import asyncpg
 
 from labkit._internal.lsn import format_lsn
 from labkit._internal.sync_replication_setting import SyncCommitLevel
+from labkit.experiments.read_consistency.sessions import register_table
+from labkit.experiments.read_consistency.sessions.spec import SessionLoadSpec
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
-from labkit.loadgen.generator.sessions import register_table
-from labkit.loadgen.generator.sessions.spec import SessionLoadSpec
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
 from labkit.loadgen.service.pool import CONNECT_ERRORS
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from labkit import ReadConsistency
 from labkit._internal.names import ReadPolicy
-from labkit.loadgen.routing.session_policies import UNKNOWN_LSN, SessionState, make_read_router
+from labkit.experiments.read_consistency.sessions.policies import UNKNOWN_LSN, SessionState, make_read_router
 
 
 @dataclass
