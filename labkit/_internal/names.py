@@ -102,7 +102,7 @@ ReadScenario = Literal["steady", "replica-behind", "replay-held", "replica-dies"
 """The fault that is injected while sessions read; see READ_SCENARIOS in faults.py."""
 
 Anomaly = Literal["stale-own-write", "older-than-before", "reply-before-original", "long-fork", "unseen-write"]
-"""A read anomaly that a single server would never show; see `labkit.results.checkers.consistency`."""
+"""A read anomaly that a single server would never show; see `labkit.experiments.read_consistency.checker`."""
 
 
 def anomaly_prediction_parameter_name(anomaly: Anomaly) -> str:

@@ -15,8 +15,9 @@ from labkit.cli import error_text
 from labkit.cli.options import as_json_option, print_result
 from labkit.errors import BadInput, RunUnreadable
 from labkit.experiments.failover.findings import AUDIT_CLASS_LABELS
+from labkit.experiments.read_consistency import checker
 from labkit.results import client_write_log, stored_audits
-from labkit.results.checkers import audit, completeness, consistency
+from labkit.results.checkers import audit, completeness
 from labkit.results.schema import (
     VERDICT_DESCRIPTIONS,
     BuiltinFailoverBlock,
@@ -155,7 +156,7 @@ def _audit_read_consistency(run: Run, number: int | None, as_json: bool) -> int:
     chosen = [block for block in blocks if number in (None, block.block)]
     if not chosen:
         raise BadInput(f"--block: {run.id} has no block {number}; there are {_format_range([b.block for b in blocks])}")
-    anomalies = {block.block: consistency.recheck_block(run, block).found for block in chosen}
+    anomalies = {block.block: checker.recheck_block(run, block).found for block in chosen}
     mismatched, lines = [block for block in chosen if anomalies[block.block] != block.found], []
     for block in chosen:
         descriptions = [

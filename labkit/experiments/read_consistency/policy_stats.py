@@ -13,8 +13,8 @@ from labkit._internal.names import PRIMARY_ONLY, Anomaly
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import intervals
 from labkit.errors import RunUnreadable
+from labkit.experiments.read_consistency.checker import PAUSE_NS
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, list_ruled_out_anomalies
-from labkit.results.checkers.consistency import PAUSE_NS
 from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
 from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, AnomalySummary, ConsistencyBlock
 from labkit.results.store import Run

@@ -20,6 +20,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS
 from labkit.clusters.system import binaries
 from labkit.errors import BadInput, ClusterError
+from labkit.experiments.read_consistency import checker
 from labkit.experiments.read_consistency.fault_scenarios import DEADLINE_S, FaultScenario
 from labkit.experiments.read_consistency.parameters import CONTROL_POLICY, ReadConsistency
 from labkit.experiments.read_consistency.sessions import register_table
@@ -34,7 +35,6 @@ from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.metrics.wal_positions import WalPositionRecorder
-from labkit.results.checkers import consistency
 from labkit.results.schema import ConsistencyBlock
 from labkit.results.store import Run
 
@@ -121,7 +121,7 @@ def _run_block(
     if injector.promoted is not None and injector.promoted_ns is not None:
         primary_since[injector.promoted.name] = injector.promoted_ns
     measured = result.warm_until_ns, result.to_ns
-    check_result = consistency.check_block_consistency(
+    check_result = checker.check_block_consistency(
         run, number, measured_span_ns=measured, bound_ms=p.bound_ms, primary_since=primary_since, levels=levels
     )
     return ConsistencyBlock(

@@ -25,7 +25,7 @@ class AnomalyExampleOperation(StoredModel):
 
 
 class AnomalySummary(StoredModel):
-    """The occurrences of one anomaly; see labkit.results.checkers.consistency.
+    """The occurrences of one anomaly; see labkit.experiments.read_consistency.checker.
 
     `versions` and `ms` are histograms, keyed by each bucket's upper bound.
     """
@@ -65,7 +65,7 @@ class NodeAvailabilityInterval(StoredModel):
 
 
 class ConsistencyResult(StoredModel):
-    """A block's read anomalies (see labkit.results.checkers.consistency), and its rates and latencies after warm-up."""
+    """A block's read anomalies (see labkit.experiments.read_consistency.checker), and its rates and latencies after warm-up."""
 
     reads: int  # successful reads
     commits: int  # acknowledged commits

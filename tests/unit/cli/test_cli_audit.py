@@ -13,9 +13,9 @@ from fixtures.consistency_runs import a_policy
 from fixtures.run_records import a_trial
 
 from labkit._internal import paths
+from labkit.experiments.read_consistency import checker
 from labkit.failover import readback
 from labkit.results import client_write_log
-from labkit.results.checkers import consistency
 from labkit.results.schema import VERDICT_DESCRIPTIONS
 from labkit.results.store import Run, RunStore
 
@@ -129,7 +129,7 @@ def test_audit_rechecks_read_anomalies_and_flags_mismatches_with_run_json(tmp_pa
     for number in range(2):
         with run.open_table_writer("sessions", number) as writer:
             writer.write(rows | {"node": ["pg1", "pg2"]})
-    found = consistency.check_block_consistency(
+    found = checker.check_block_consistency(
         run, 0, measured_span_ns=(0, 1), bound_ms=1000, primary_since={"pg1": 0}
     ).found
     run.record_blocks(a_policy(block=0, found=found))

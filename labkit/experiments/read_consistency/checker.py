@@ -35,8 +35,8 @@ import pandas as pd
 from labkit._internal import names
 from labkit._internal.percentiles import percentiles
 from labkit._internal.sync_replication_setting import SyncCommitLevel
-from labkit.results.checkers import session_guarantees
-from labkit.results.checkers.session_guarantees import Int64Array, SessionOperations, StaleReads
+from labkit.experiments.read_consistency import session_guarantees
+from labkit.experiments.read_consistency.session_guarantees import Int64Array, SessionOperations, StaleReads
 from labkit.results.schema import (
     AnomalyExampleOperation,
     AnomalySummary,

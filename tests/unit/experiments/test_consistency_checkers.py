@@ -12,8 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from labkit.results.checkers import consistency, session_guarantees
-from labkit.results.checkers.session_guarantees import SessionOperations, StaleReads
+from labkit.experiments.read_consistency import checker as consistency
+from labkit.experiments.read_consistency import session_guarantees
+from labkit.experiments.read_consistency.session_guarantees import SessionOperations, StaleReads
 from labkit.results.schema import AnomalySummary, ConsistencyResult
 
 MS = 1_000_000
