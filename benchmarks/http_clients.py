@@ -27,8 +27,8 @@ from benchmarks import harness
 from benchmarks.harness import Measurement
 from benchmarks.sql_clients import WARMUP_S, ThroughputMeter, run_locust_users
 from labkit._internal.percentiles import percentiles
+from labkit.experiments.service import k6 as k6_load
 from labkit.loadgen import dataset
-from labkit.loadgen.generator import k6 as k6_load
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec, Target

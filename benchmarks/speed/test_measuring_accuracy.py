@@ -27,7 +27,7 @@ from labkit.experiments.max_throughput.runner import max_throughput
 from labkit.experiments.measuring_honestly import findings
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
 from labkit.experiments.measuring_honestly.runner import measuring_honestly
-from labkit.loadgen.generator import k6
+from labkit.experiments.service import k6
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.generator.block_runner import BlockRunner, ScheduledBlock
 from labkit.loadgen.generator.engine import run_load

@@ -24,7 +24,7 @@ from labkit.analysis import frames
 from labkit.analysis.formatting import TextTable, build_placeholder_table
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.statistics.queueing import bound_added_service_time_s
+from labkit.experiments.service.queueing import bound_added_service_time_s
 from labkit.experiments.service.request_breakdown import format_change_with_ci
 from labkit.results.schema.events import NodeSelectionTiming
 from labkit.results.store import Run

@@ -12,6 +12,7 @@ from labkit._internal import paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.experiment_declaration import Experiment
+from labkit.experiments.service import k6_executable
 from labkit.kit.parameters.base import param, param_with_new_default
 from labkit.kit.parameters.load_parameters import (
     PROCESSES,
@@ -22,7 +23,6 @@ from labkit.kit.parameters.load_parameters import (
 )
 from labkit.kit.parameters.paired_rounds import InterleavingParameters
 from labkit.kit.parameters.parameter_types import OneOrMore, join_list
-from labkit.loadgen.generator import k6_executable
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 

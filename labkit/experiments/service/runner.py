@@ -12,6 +12,7 @@ from concurrent.futures import Executor
 
 from labkit._internal.names import Policy, multiprocess_arm_name, pool_size_arm_name, service_bypass_arm_name
 from labkit._internal.progress import print_notice
+from labkit.experiments.service import k6
 from labkit.experiments.service.parameters import ARMS, ThroughAService
 from labkit.kit.measuring.interleaved_time_slices import compare_throughput_separately
 from labkit.kit.measuring.measured_rounds import measure_rounds
@@ -19,7 +20,6 @@ from labkit.kit.measuring.metrics_sampling import ExtraMetricSources
 from labkit.kit.measuring.prepared_load import prepare_read_load
 from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
-from labkit.loadgen.generator import k6
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.generator.targets import Target, compute_even_share

@@ -15,8 +15,8 @@ from fixtures.synthetic_runs import SECOND, requests
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
 from labkit._internal.names import pool_size_arm_name
-from labkit.analysis.statistics import intervals, queueing
-from labkit.experiments.service import pool_size
+from labkit.analysis.statistics import intervals
+from labkit.experiments.service import pool_size, queueing
 from labkit.experiments.service.pool_size_figure import plot_pool_size_sweep as figure
 from labkit.experiments.service.summary import build_pool_size_follow_up
 from labkit.results.store import Run, RunStore

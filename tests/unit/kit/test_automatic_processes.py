@@ -60,7 +60,7 @@ def test_limits_of_a_container_count(imitate, limits, expected):
 )
 def test_auto_is_never_more_than_the_load_allows(imitate, monkeypatch, parameters, given, expected):
     imitate(64)
-    monkeypatch.setattr("labkit.loadgen.generator.k6_executable.find_k6_executable", lambda: "k6")
+    monkeypatch.setattr("labkit.experiments.service.k6_executable.find_k6_executable", lambda: "k6")
     assert parameters.build(AUTO | given).processes == expected
 
 

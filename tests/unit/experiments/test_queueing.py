@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from labkit.analysis.statistics import queueing
-from labkit.analysis.statistics.queueing import (
+from labkit.experiments.service import queueing
+from labkit.experiments.service.queueing import (
     bound_added_service_time_s,
     combine_stations,
     multi_server_rates,

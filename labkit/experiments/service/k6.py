@@ -31,8 +31,8 @@ from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.system import external_commands, machine
 from labkit.errors import BadInput, LoadError
+from labkit.experiments.service import k6_executable
 from labkit.importers.k6_summaries import summary_file as summaries
-from labkit.loadgen.generator import k6_executable
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec

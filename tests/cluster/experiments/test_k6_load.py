@@ -18,7 +18,7 @@ from labkit._internal.progress import Progress
 from labkit.analysis import frames
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, LoadError
-from labkit.loadgen.generator import k6
+from labkit.experiments.service import k6
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.generator.block_runner import BlockRunner, ScheduledBlock
 from labkit.loadgen.generator.generator_pool import GeneratorPool

@@ -61,7 +61,7 @@ def solve_closed_model(users: int, think_s: float, rates: Vector) -> SteadyState
 
     `rates` is the pool's requests/s with 1, 2, … of its connections in use, up to all of them. The result is exact for
     exponential service times (as `combine_stations` assumes), and a close approximation otherwise; see
-    tests/unit/analysis/test_queueing.py.
+    tests/unit/experiments/test_queueing.py.
     """
     in_pool = np.arange(users + 1)
     rate = np.concatenate([[0.0], rates[np.minimum(in_pool[1:], len(rates)) - 1]])
