@@ -19,7 +19,7 @@ from labkit.analysis.plots.style import (
     set_log_axis,
     theme,
 )
-from labkit.analysis.statistics import scalability_law
+from labkit.experiments.concurrency_sweep import scalability_law
 
 
 def plot_concurrency_sweep(

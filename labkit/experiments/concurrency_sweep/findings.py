@@ -21,7 +21,8 @@ from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_
 from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.report import tables
-from labkit.analysis.statistics import compare, intervals, scalability_law
+from labkit.analysis.statistics import compare, intervals
+from labkit.experiments.concurrency_sweep import scalability_law
 from labkit.results.checkers.arm_comparisons import NODES
 from labkit.results.store import Run
 
@@ -103,7 +104,7 @@ def compute_stats_with_intervals(run: Run) -> pd.DataFrame:
 
 
 def fit_usl_per_arm(run: Run) -> dict[str, scalability_law.UslFit]:
-    """Fit the Universal Scalability Law to all blocks of each arm; see `labkit.analysis.statistics.scalability_law`.
+    """Fit the Universal Scalability Law to all blocks of each arm; see `labkit.experiments.concurrency_sweep.scalability_law`.
 
     An arm is left out if the run was interrupted before enough different numbers of users were measured on it.
     """

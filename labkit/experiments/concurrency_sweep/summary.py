@@ -21,10 +21,10 @@ from labkit.analysis.charts.markup import TONES
 from labkit.analysis.formatting import arm_label, format_arm_with_article
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.block_stats import blocks
-from labkit.analysis.statistics import intervals, scalability_law
+from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries import caveats, measures, read_load_summary
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS, describe_omitted_rows, mention_omitted_labels
-from labkit.experiments.concurrency_sweep import findings
+from labkit.experiments.concurrency_sweep import findings, scalability_law
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE, Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
