@@ -11,12 +11,12 @@ from labkit._internal import names
 from labkit.analysis.charts import Annotation, Axis, Plot, Series, SideBySideCharts
 from labkit.course.demos.base import Demo, DemoButton, DemoView
 from labkit.course.demos.read_load import open_demo_read_loads
+from labkit.experiments.routing.load_targets import HealthCheckedNodes, route_to_replicas_via_libpq
+from labkit.experiments.routing.replica_watcher import watch_replicas
 from labkit.kit.temporary.factory import cluster
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.block_runner import TargetProvider
 from labkit.loadgen.routing import ServingNodes
-from labkit.loadgen.routing.load_targets import HealthCheckedNodes, route_to_replicas_via_libpq
-from labkit.loadgen.routing.replica_watcher import watch_replicas
 
 ROUND_ROBIN, HEALTH_CHECKED, LIBPQ = "round-robin", names.health_checked_route_name("least-in-flight"), names.LIBPQ
 _ROUTE_CAPTIONS = {

@@ -15,9 +15,9 @@ from labkit._internal.number_formatting import format_number, format_percent, fo
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.routing_trials import tabulate_routing_trials
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.experiments.routing.fault_impact import BIN_NS, HANG_THRESHOLD_NS
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
-from labkit.results.checkers.fault_impact import BIN_NS, HANG_THRESHOLD_NS
 from labkit.results.schema import RouteBlock
 from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE
 from labkit.results.schema.routing import WRITES_SUFFIX

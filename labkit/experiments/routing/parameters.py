@@ -6,6 +6,7 @@ from typing import Annotated
 
 from labkit._internal.names import GET_USER, SEARCH_USERS, ReplicaCondition, RouteFault
 from labkit.experiments.experiment_declaration import Experiment
+from labkit.experiments.routing.routes import DEFAULT_BALANCER_ROUTES, ROUTES, ReadRoutingMethod
 from labkit.kit.parameters.base import param, param_with_new_default
 from labkit.kit.parameters.load_parameters import (
     REPEAT_DISTURBED,
@@ -15,7 +16,6 @@ from labkit.kit.parameters.load_parameters import (
 )
 from labkit.kit.parameters.parameter_types import OneOrMore, build_choice_conversion, join_list
 from labkit.loadgen.routing.arms import REPLICAS, Arm
-from labkit.loadgen.routing.routes import DEFAULT_BALANCER_ROUTES, ROUTES, ReadRoutingMethod
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.schema import RouteBlock
 

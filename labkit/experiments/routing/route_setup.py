@@ -10,19 +10,19 @@ from pathlib import Path
 from labkit._internal.progress import print_notice
 from labkit.clusters.cluster import Cluster
 from labkit.errors import ClusterError, ProviderUnavailable
-from labkit.experiments.routing.parameters import Routing
-from labkit.loadgen.generator.block_runner import TargetProvider
-from labkit.loadgen.routing import ServingNodes
-from labkit.loadgen.routing.balancers import balancer
-from labkit.loadgen.routing.balancers.runner import RunningBalancer
-from labkit.loadgen.routing.load_targets import (
+from labkit.experiments.routing.load_targets import (
     HealthCheckedNodes,
     route_to_primary_via_libpq,
     route_to_replicas_via_libpq,
     route_via_balancer,
 )
-from labkit.loadgen.routing.replica_watcher import watch_replicas
-from labkit.loadgen.routing.routes import ReadRoutingMethod
+from labkit.experiments.routing.parameters import Routing
+from labkit.experiments.routing.replica_watcher import watch_replicas
+from labkit.experiments.routing.routes import ReadRoutingMethod
+from labkit.loadgen.generator.block_runner import TargetProvider
+from labkit.loadgen.routing import ServingNodes
+from labkit.loadgen.routing.balancers import balancer
+from labkit.loadgen.routing.balancers.runner import RunningBalancer
 from labkit.results import layout
 from labkit.results.schema import SkippedCase
 from labkit.results.store import Run

@@ -21,6 +21,7 @@ from labkit.errors import BadInput, ProviderUnavailable
 from labkit.experiments.routing.failure_trials import PRIMARY_FAULTS, run_trial
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_setup import find_usable_routes, run_route_balancers
+from labkit.experiments.routing.routes import ReadRoutingMethod
 from labkit.experiments.routing.steady_state import measure_routes
 from labkit.kit import up_down
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_host_cpu
@@ -29,7 +30,6 @@ from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_clust
 from labkit.kit.measuring.user_scripts import create_tables
 from labkit.loadgen import dataset
 from labkit.loadgen.routing.policy_benchmark import measure_node_selection_costs
-from labkit.loadgen.routing.routes import ReadRoutingMethod
 from labkit.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
 from labkit.managers.manager_metadata import FASTEST_PRESET, PATRONI
 from labkit.results.checkers.host_cpu import SERVICE

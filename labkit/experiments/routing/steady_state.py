@@ -13,12 +13,12 @@ from labkit.analysis.statistics import intervals
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import apply_replica_condition
 from labkit.experiments.routing.route_setup import RouteTargets
+from labkit.experiments.routing.routes import ReadRoutingMethod
 from labkit.kit.measuring.measured_rounds import measure_rounds
 from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
-from labkit.loadgen.routing.routes import ReadRoutingMethod
 from labkit.loadgen.workloads.base import Workload
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.schema import BlockSchedulePosition, LoadBlock

@@ -1,7 +1,7 @@
 """Read routing: which nodes serve a load, over how many connections, and how each request is assigned to one.
 
-This package holds the arms (the sets of nodes that an experiment compares), the client-side routing policies, the
-replica watcher and the external load balancers. This module resolves an arm to the nodes of a running cluster.
+This package holds the arms (the sets of nodes that an experiment compares), the client-side routing policies and the
+external load balancers. This module resolves an arm to the nodes of a running cluster.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ WRITES_SUFFIX = "-writes"
 
 
 class FaultImpact(StoredModel):
-    """The impact of a fault on one route's requests; see labkit.results.checkers.fault_impact. Times are seconds."""
+    """The impact of a fault on one route's requests; see labkit.experiments.routing.fault_impact. Times are seconds."""
 
     requests: int  # the requests scheduled between the fault and the end of the trial
     errors: int  # how many of the `requests` failed

@@ -21,12 +21,19 @@ from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
 from labkit.experiments.routing import failure_trials as failures
-from labkit.experiments.routing import figures, findings, replica_conditions, route_setup, runner, steady_state
+from labkit.experiments.routing import (
+    figures,
+    findings,
+    replica_conditions,
+    replica_watcher,
+    route_setup,
+    runner,
+    steady_state,
+)
 from labkit.experiments.routing.failure_stats import summarize_failure_trials
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.experiments.routing.runner import routing
-from labkit.loadgen.routing import replica_watcher
 
 pytestmark = pytest.mark.before_release
 

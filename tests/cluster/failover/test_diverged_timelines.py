@@ -19,9 +19,9 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
+from labkit.experiments.routing.replica_watcher import select_eligible_replicas
 from labkit.failover import FailoverSteps, Refused, divergence, offline_state
 from labkit.loadgen.routing.node_polling import NodePoller
-from labkit.loadgen.routing.replica_watcher import select_eligible_replicas
 from labkit.metrics.lag_tracker import LagTracker
 from labkit.metrics.server_probe import ServerStatisticsProbe
 

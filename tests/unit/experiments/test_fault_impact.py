@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.results.checkers.fault_impact import RouteRequests, measure_fault_impact
+from labkit.experiments.routing.fault_impact import RouteRequests, measure_fault_impact
 
 MS = 1_000_000
 TROUBLE, BACK, END = 1000 * MS, 3000 * MS, 6000 * MS

@@ -14,12 +14,12 @@ from labkit._internal.names import Policy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
+from labkit.experiments.routing.load_targets import HealthCheckedNodes, route_to_replicas_via_libpq
+from labkit.experiments.routing.replica_watcher import watch_replicas
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.routing import ServingNodes
-from labkit.loadgen.routing.load_targets import HealthCheckedNodes, route_to_replicas_via_libpq
-from labkit.loadgen.routing.replica_watcher import watch_replicas
 
 
 def test_every_policy_and_libpq_spread_reads_over_all_replicas(load: LoadSpec, seeded: Cluster) -> None:

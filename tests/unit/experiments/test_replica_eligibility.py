@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from labkit.experiments.routing.replica_watcher import select_eligible_replicas
 from labkit.loadgen.routing.node_polling import NodeStatus
-from labkit.loadgen.routing.replica_watcher import select_eligible_replicas
 
 REPLICAS = ["pg2", "pg3", "pg4"]
 SEEN = st.builds(NodeStatus, at_s=st.floats(0, 10), is_replica=st.booleans(), lsn=st.integers(0, 100))
