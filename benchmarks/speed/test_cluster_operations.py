@@ -17,10 +17,10 @@ from fixtures.command_line import on_own
 from labkit.clusters import fault_injection
 from labkit.clusters.system import processes
 from labkit.failover import FailoverSteps
-from labkit.failover.failure_detector import FailureDetector
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
+from labkit.managers.failure_detector import FailureDetector
 from labkit.results.store import RunStore
 
 COMMIT_NS = 50_000

@@ -16,15 +16,16 @@ from labkit.clusters import connection_reuse, fault_injection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
+from labkit.experiments.failover import unreplicated_rows
 from labkit.experiments.failover.parameters import PrimaryLossParameters
-from labkit.failover import readback, rejoining, rules, surviving_replicas, unreplicated_rows
-from labkit.failover.failure_detector import FailureDetector
+from labkit.failover import readback, rejoining, rules, surviving_replicas
 from labkit.failover.policy import Policy
 from labkit.failover.steps import FailoverSteps
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.write_load import WriteLoad
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
+from labkit.managers.failure_detector import FailureDetector
 from labkit.metrics.sampler import Sampler
 from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results import failover_steps

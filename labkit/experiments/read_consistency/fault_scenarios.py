@@ -19,7 +19,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.operation_events import time_effect
 from labkit.clusters.waiting import wait_until
 from labkit.failover import FailoverSteps, Policy, rejoining
-from labkit.failover.failure_detector import FailureDetector
+from labkit.managers.failure_detector import FailureDetector
 from labkit.results.schema import FaultInterval
 
 DEADLINE_S = 60.0

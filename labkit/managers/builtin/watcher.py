@@ -25,8 +25,8 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.errors import ClusterError, LabkitError
 from labkit.failover import FailoverSteps, offline_state, progress_journal
-from labkit.failover.failure_detector import FailureDetector
 from labkit.managers.builtin import node_recovery, watcher_log
+from labkit.managers.failure_detector import FailureDetector
 
 STATUS_FILE = "watcher.json"
 """The file in the watcher's folder that names the primary and the streaming replicas."""

@@ -15,8 +15,8 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.failover import rejoining
-from labkit.failover.failure_detector import FailureDetector
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
+from labkit.managers.failure_detector import FailureDetector
 
 
 def test_each_user_connects_with_its_role_database_and_application_name(cluster: Cluster) -> None:

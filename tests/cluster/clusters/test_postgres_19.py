@@ -27,11 +27,12 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system.server_account_files import create_private_node_folder
 from labkit.clusters.waiting import wait_until
 from labkit.errors import LabkitError
+from labkit.experiments.failover import unreplicated_rows
 from labkit.experiments.read_consistency import findings
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_consistency.runner import read_consistency
 from labkit.experiments.read_consistency.sessions.node_connections import NodeConnections, NodeTracker
-from labkit.failover import FailoverSteps, Policy, readback, rejoining, surviving_replicas, unreplicated_rows
+from labkit.failover import FailoverSteps, Policy, readback, rejoining, surviving_replicas
 from labkit.kit import up_down
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.targets import Target

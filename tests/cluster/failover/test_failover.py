@@ -20,12 +20,13 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers import get_provider
 from labkit.errors import BadInput
-from labkit.failover import FailoverSteps, Policy, Refused, readback, rejoining, unreplicated_rows
-from labkit.failover.failure_detector import FailureDetector
+from labkit.experiments.failover import unreplicated_rows
+from labkit.failover import FailoverSteps, Policy, Refused, readback, rejoining
 from labkit.failover.offline_state import read_last_lsn
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
+from labkit.managers.failure_detector import FailureDetector
 from labkit.results.checkers import audit
 from labkit.results.event_types import build_event
 from labkit.results.store import Run, RunStore

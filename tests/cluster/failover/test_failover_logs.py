@@ -12,8 +12,8 @@ from fixtures.clusters import lose_disk, restart
 from labkit.clusters import server_log, sql
 from labkit.clusters.waiting import wait_until
 from labkit.failover import FailoverSteps, Refused, entry_points, log_completeness, offline_state
-from labkit.failover.failure_detector import FailureDetector
 from labkit.managers.builtin import watcher_log
+from labkit.managers.failure_detector import FailureDetector
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 NAMES = "synchronous_standby_names"

@@ -17,7 +17,7 @@ from labkit.clusters import fault_injection, sql
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
 from labkit.failover import FailoverSteps, Policy, Refused
-from labkit.failover.failure_detector import FailureDetector
+from labkit.managers.failure_detector import FailureDetector
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 NAMES = "synchronous_standby_names"

@@ -19,7 +19,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.failover import FailoverSteps, Policy, progress_journal
-from labkit.failover.failure_detector import FailureDetector
+from labkit.managers.failure_detector import FailureDetector
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 

@@ -14,7 +14,8 @@ from labkit.clusters import fault_injection, sql, timeline_history
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.failover import FailoverSteps, readback, unreplicated_rows
+from labkit.experiments.failover import unreplicated_rows
+from labkit.failover import FailoverSteps, readback
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 

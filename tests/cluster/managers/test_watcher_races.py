@@ -16,8 +16,8 @@ from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.failover import FailoverSteps, Refused, rejoining
-from labkit.failover.failure_detector import FailureDetector
 from labkit.managers.builtin.watcher import FailoverWatcher
+from labkit.managers.failure_detector import FailureDetector
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 TIMINGS = {"interval_ms": 20, "patience_ms": 1000}
