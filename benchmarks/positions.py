@@ -20,7 +20,7 @@ import psutil
 import labkit
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
-from labkit.metrics.wal_positions import WalPositionRecorder
+from labkit.experiments.shared.wal_positions import WalPositionRecorder
 from labkit.results.store import Run, RunStore
 
 CPU_BUDGET = 0.03

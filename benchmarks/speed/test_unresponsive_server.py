@@ -6,9 +6,9 @@ import time
 from fixtures.clusters import paused
 
 from labkit.clusters.waiting import wait_until
+from labkit.experiments.shared.wal_positions import WalPositionRecorder
 from labkit.managers.failure_detector import FailureDetector
 from labkit.metrics import Sampler
-from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results.store import RunStore
 
 

@@ -10,13 +10,13 @@ from pathlib import Path
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
 from labkit.course.demos.base import MAX_DURATION_S
+from labkit.experiments.shared.threaded_loads import start_concurrent_loads
 from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.generator.background_job import BackgroundJob
 from labkit.loadgen.generator.block_runner import RoutingStrategy, TargetProvider
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.live_stats import LiveStatsReader, PerSecondStats
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.generator.threaded_loads import start_concurrent_loads
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.schema import LoadStats

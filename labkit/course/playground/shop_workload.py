@@ -17,10 +17,10 @@ from pathlib import Path
 
 from labkit.clusters.cluster import Cluster
 from labkit.errors import LoadError
+from labkit.experiments.shared.threaded_loads import ENDLESS_DURATION_S, start_unrecorded_load
 from labkit.loadgen.generator import target_selection, write_load
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.generator.threaded_loads import ENDLESS_DURATION_S, start_unrecorded_load
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.loadgen.workloads.base import Parameters, Rng
 from labkit.results.client_write_log import INTENT, OK, WriteLogEntry, WriteLogTail

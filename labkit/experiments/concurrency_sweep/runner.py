@@ -8,7 +8,7 @@ from concurrent.futures import Executor
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
-from labkit.kit.measuring.bottleneck_interventions import rerun_with_one_factor_changed
+from labkit.experiments.shared.bottleneck_interventions import rerun_with_one_factor_changed
 from labkit.kit.measuring.measured_rounds import measure_rounds, plan_rounds
 from labkit.kit.measuring.prepared_load import prepare_read_load
 from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster

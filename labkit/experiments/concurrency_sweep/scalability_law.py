@@ -15,8 +15,8 @@ import numpy as np
 import numpy.typing as npt
 
 from labkit.analysis.statistics import intervals
-from labkit.analysis.statistics.curve_fitting import FitQuality, fit_curve
 from labkit.analysis.statistics.intervals import Vector
+from labkit.experiments.shared.curve_fitting import FitQuality, fit_curve
 
 MIN_USER_LEVELS = 4  # distinct user counts needed to fit three parameters
 PARAMETERS = ("lam", "sigma", "kappa")

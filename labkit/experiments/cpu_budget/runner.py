@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.cpu_budget.parameters import CpuBudget
-from labkit.kit.measuring import cpu_quota
-from labkit.kit.measuring.bottleneck_interventions import rerun_with_one_factor_changed
-from labkit.kit.measuring.cpu_quota import format_workload_label as format_workload_label
+from labkit.experiments.shared import cpu_quota
+from labkit.experiments.shared.bottleneck_interventions import rerun_with_one_factor_changed
+from labkit.experiments.shared.cpu_quota import format_workload_label as format_workload_label
 from labkit.kit.measuring.interleaved_time_slices import measure_arms
 from labkit.kit.measuring.measured_rounds import plan_rounds
 from labkit.kit.measuring.prepared_load import PreparedLoad, prepare_read_load

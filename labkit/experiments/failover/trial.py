@@ -18,6 +18,7 @@ from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.experiments.failover import unreplicated_rows
 from labkit.experiments.failover.parameters import PrimaryLossParameters
+from labkit.experiments.shared.wal_positions import WalPositionRecorder
 from labkit.failover import readback, rejoining, rules, surviving_replicas
 from labkit.failover.policy import Policy
 from labkit.failover.steps import FailoverSteps
@@ -27,7 +28,6 @@ from labkit.loadgen.generator.write_load import WriteLoad
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.managers.failure_detector import FailureDetector
 from labkit.metrics.sampler import Sampler
-from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results import failover_steps
 from labkit.results.checkers import audit
 from labkit.results.failover_steps import StepDefinition

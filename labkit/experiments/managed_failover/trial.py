@@ -12,6 +12,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, LoadError, WaitTimeout
 from labkit.experiments.managed_failover.parameters import ManagedFailover, TrialCombination
+from labkit.experiments.shared.wal_positions import WalPositionRecorder
 from labkit.failover import readback
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
@@ -22,7 +23,6 @@ from labkit.managers.managed_cluster import ManagedCluster, query_streaming_repl
 from labkit.managers.manager_metadata import MANAGER_DECLARATIONS
 from labkit.managers.role_monitor import RoleMonitor
 from labkit.metrics.sampler import Sampler
-from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results.checkers import outages
 from labkit.results.schema import ManagedFailoverBlock, PhaseReached, events, trial_events
 from labkit.results.store import Run

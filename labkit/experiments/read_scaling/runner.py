@@ -15,9 +15,9 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import ClusterError
 from labkit.experiments.read_scaling.parameters import ReadScaling
+from labkit.experiments.shared import cpu_quota
+from labkit.experiments.shared.bottleneck_interventions import rerun_with_one_factor_changed
 from labkit.kit import explain_statements
-from labkit.kit.measuring import cpu_quota
-from labkit.kit.measuring.bottleneck_interventions import rerun_with_one_factor_changed
 from labkit.kit.measuring.interleaved_time_slices import (
     compare_throughput_separately,
     measure_arms,

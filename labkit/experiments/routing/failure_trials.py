@@ -24,6 +24,8 @@ from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import lag_replica
 from labkit.experiments.routing.route_setup import RouteTargets
 from labkit.experiments.routing.routes import ReadRoutingMethod
+from labkit.experiments.shared.threaded_loads import start_concurrent_loads
+from labkit.experiments.shared.wal_positions import WalPositionRecorder
 from labkit.failover import FailoverSteps
 from labkit.failover.rejoining import rejoin
 from labkit.kit.measuring.metrics_sampling import record_host_cpu
@@ -32,11 +34,9 @@ from labkit.loadgen.generator import block_runner, write_load
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.block_runner import RoutingStrategy, TargetProvider
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.generator.threaded_loads import start_concurrent_loads
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.loadgen.workloads.base import Workload
 from labkit.managers.managed_cluster import ManagedCluster
-from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results import layout
 from labkit.results.schema import BlockSchedulePosition, FaultImpact, LoadBlock
 from labkit.results.schema.events import TrialSetupFailed

@@ -23,13 +23,13 @@ from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_setup import find_usable_routes, run_route_balancers
 from labkit.experiments.routing.routes import ReadRoutingMethod
 from labkit.experiments.routing.steady_state import measure_routes
+from labkit.experiments.shared.policy_benchmark import measure_node_selection_costs
 from labkit.kit import up_down
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_host_cpu
 from labkit.kit.measuring.prepared_load import CATCHUP_TIMEOUT_S, PreparedLoad, prepare_read_load
 from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster, save_logs
 from labkit.kit.measuring.user_scripts import create_tables
 from labkit.loadgen import dataset
-from labkit.loadgen.routing.policy_benchmark import measure_node_selection_costs
 from labkit.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
 from labkit.managers.manager_metadata import FASTEST_PRESET, PATRONI
 from labkit.results.checkers.host_cpu import SERVICE

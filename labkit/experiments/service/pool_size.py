@@ -23,8 +23,8 @@ from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import intervals
-from labkit.analysis.statistics.curve_fitting import MISFIT_TOLERANCE
 from labkit.experiments.service import queueing
+from labkit.experiments.shared.curve_fitting import MISFIT_TOLERANCE
 from labkit.results.store import Run
 
 MIN_GAIN = 0.10

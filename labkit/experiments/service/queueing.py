@@ -21,8 +21,8 @@ import numpy as np
 import numpy.typing as npt
 import scipy  # submodules load lazily
 
-from labkit.analysis.statistics.curve_fitting import FitQuality, fit_curve
 from labkit.analysis.statistics.intervals import Vector
+from labkit.experiments.shared.curve_fitting import FitQuality, fit_curve
 
 MIN_POOL_SIZES = 4  # distinct connection counts needed to fit the three parameters of PoolModel
 

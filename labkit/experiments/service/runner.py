@@ -14,6 +14,7 @@ from labkit._internal.names import Policy, multiprocess_arm_name, pool_size_arm_
 from labkit._internal.progress import print_notice
 from labkit.experiments.service import k6
 from labkit.experiments.service.parameters import ARMS, ThroughAService
+from labkit.experiments.shared.policy_benchmark import measure_node_selection_costs
 from labkit.kit.measuring.interleaved_time_slices import compare_throughput_separately
 from labkit.kit.measuring.measured_rounds import measure_rounds
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources
@@ -25,7 +26,6 @@ from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.generator.targets import Target, compute_even_share
 from labkit.loadgen.routing import ServiceEndpoint, ServingNodes
 from labkit.loadgen.routing.arms import REPLICAS
-from labkit.loadgen.routing.policy_benchmark import measure_node_selection_costs
 from labkit.loadgen.service import BackendNode, ServiceSpec, run_service
 from labkit.loadgen.service.spec import NO_AUTH_WARNING
 from labkit.loadgen.workloads.base import Workload

@@ -21,7 +21,7 @@ from labkit.analysis.report import html_embedding
 from labkit.analysis.summaries.read_sentences import format_amount
 from labkit.clusters.system import procfs
 from labkit.experiments.read_scaling import opening
-from labkit.kit.measuring import cpu_quota
+from labkit.experiments.shared import cpu_quota
 
 pytestmark = [pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(HANG_DEADLINE_S + 300)]
 PER_NODE = ["cpu_percent", "memory_bytes", "read_bytes_per_s", "written_bytes_per_s"]

@@ -14,7 +14,7 @@ from labkit.analysis.failover_playback import replay, run_reader
 from labkit.analysis.failover_playback.loss_bounds import LossEstimator
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
-from labkit.metrics.wal_positions import WalPositionRecorder
+from labkit.experiments.shared.wal_positions import WalPositionRecorder
 from labkit.results.schema import BuiltinFailoverBlock
 from labkit.results.store import RunStore
 

@@ -19,8 +19,8 @@ from labkit.analysis import frames
 from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.system import procfs
-from labkit.kit.measuring import bottleneck_interventions
-from labkit.kit.measuring.bottleneck_interventions import MIN_ROUNDS, ROUNDS
+from labkit.experiments.shared import bottleneck_interventions
+from labkit.experiments.shared.bottleneck_interventions import MIN_ROUNDS, ROUNDS
 from labkit.results.checkers.host_cpu import compute_average_usage
 from labkit.results.schema import LoadBlock
 from labkit.results.schema import blocks as schema

@@ -8,10 +8,10 @@ import pytest
 
 from labkit.clusters.cluster import Cluster
 from labkit.errors import LoadError
+from labkit.experiments.shared.threaded_loads import start_concurrent_loads, start_unrecorded_load
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.generator.threaded_loads import start_concurrent_loads, start_unrecorded_load
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 

@@ -9,7 +9,7 @@ import pytest
 
 from labkit._internal.names import Policy
 from labkit.experiments.service import mutex_cost
-from labkit.loadgen.routing import policy_benchmark
+from labkit.experiments.shared import policy_benchmark
 from labkit.results.schema.events import NodeSelectionTiming
 from labkit.results.store import Run, RunStore
 

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.analysis.statistics import curve_fitting
 from labkit.experiments.concurrency_sweep import scalability_law
+from labkit.experiments.shared import curve_fitting
 
 pytestmark = pytest.mark.slow
 

@@ -14,8 +14,8 @@ from fixtures.run_records import a_host_cpu, a_load
 from labkit.analysis.frames.request_stats import list_result_blocks
 from labkit.errors import LoadError
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.kit.measuring import bottleneck_interventions
-from labkit.kit.measuring.bottleneck_interventions import rerun_with_one_factor_changed
+from labkit.experiments.shared import bottleneck_interventions
+from labkit.experiments.shared.bottleneck_interventions import rerun_with_one_factor_changed
 from labkit.kit.measuring.measured_rounds import measure_rounds
 from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds

@@ -1,0 +1,1 @@
+"""Code that several experiments use, and the core does not."""
