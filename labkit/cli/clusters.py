@@ -19,7 +19,6 @@ from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, make_text_remedy
 from labkit.cli import doctor, error_text, manager_status
 from labkit.cli.options import as_json_option, make_older_than_option, print_result
 from labkit.clusters import (
-    connection_reuse,
     disconnection,
     reservation,
     sql,
@@ -34,6 +33,7 @@ from labkit.clusters.providers import PROVIDERS, get_provider, server_exits
 from labkit.clusters.providers.attach.provider import AttachedCluster
 from labkit.clusters.providers.interface import ClusterWasMoved
 from labkit.clusters.providers.provider_metadata import DOCKER, EMBEDDED, PROVIDER_DECLARATIONS, ProviderMetadata
+from labkit.clusters.queries import connection_reuse
 from labkit.clusters.reservation import (
     find_killed_run_of_cluster,
     mark_as_user_owned,

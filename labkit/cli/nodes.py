@@ -13,12 +13,12 @@ from labkit._internal.error_text import escape_control_characters
 from labkit._internal.remedies import Remedy
 from labkit.cli.clusters import add_cluster_options, require_cluster, reserve_existing_cluster
 from labkit.cli.failovers import confirm_discarding_commits
-from labkit.clusters import tablespaces
 from labkit.clusters.capabilities import SupportsReplicaRebuild
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import SCRAM
 from labkit.clusters.providers import get_provider
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS
+from labkit.clusters.queries import tablespaces
 from labkit.clusters.reservation import mark_as_user_owned
 from labkit.clusters.system import binaries
 from labkit.course.exercises.live_cluster.exercise import reject_exercise_cluster

@@ -19,7 +19,6 @@ from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_t
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters import (
     archiving,
-    connection_reuse,
     cpu_limits,
     disconnection,
     pending_sync_config,
@@ -43,6 +42,7 @@ from labkit.clusters.node import (
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.operations import Operation
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
+from labkit.clusters.queries import connection_reuse
 from labkit.clusters.replication_password import explain_password_on_timeout
 from labkit.clusters.sql import Connection, Role
 from labkit.clusters.waiting import becomes_true_within, wait_until

@@ -18,26 +18,17 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from labkit._internal.faults import NODE_FAULTS
 from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import (
-    connection_reuse,
-    disconnection,
-    fault_injection,
-    promotion,
-    reconfiguration,
-    replay_blockers,
-    slow_logins,
-    sql,
-    topology,
-)
+from labkit.clusters import disconnection, fault_injection, promotion, reconfiguration, replay_blockers, sql, topology
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, SupportsOfflineFileAccess
 from labkit.clusters.node_log import tabulate_log
 from labkit.clusters.operation_events import announce_operation, mark_effect
-from labkit.clusters.query_parameters import NumpyCursor
-from labkit.clusters.recovery_conflicts import RetryingCursor
+from labkit.clusters.queries import connection_reuse, slow_logins
+from labkit.clusters.queries.query_parameters import NumpyCursor
+from labkit.clusters.queries.recovery_conflicts import RetryingCursor
+from labkit.clusters.queries.tablespaces import TablespaceRefusingCursor
 from labkit.clusters.replication_password import explain_password_on_timeout
 from labkit.clusters.sql import Connection, Role, WalPosition
 from labkit.clusters.streaming_check import StreamingCheck
-from labkit.clusters.tablespaces import TablespaceRefusingCursor
 from labkit.clusters.topology import find_upstream as find_upstream
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
@@ -189,7 +180,7 @@ class Node:
         printed to stderr. A `numeric` becomes an int or a float, integers with a NULL have the dtype `Int64`, and LSNs
         sort as LSNs. Raises ClusterError with the server's message.
         """
-        from labkit.clusters.query_results import query_to_frame  # imported late, because it loads pandas
+        from labkit.clusters.queries.query_results import query_to_frame  # imported late, because it loads pandas
 
         with contextlib.closing(self.connect()) as connection:
             return query_to_frame(connection, query, params, self.name, self._describe_psql_command)
@@ -217,7 +208,7 @@ class Node:
         that has lost digits (from 2**53, unless the column is a float or JSON) or a value that cannot be sent, and
         ClusterError if the server rejects a value. The message names the row and the column.
         """
-        from labkit.clusters.bulk_insert import insert_frame  # imported late, because it loads pandas
+        from labkit.clusters.queries.bulk_insert import insert_frame  # imported late, because it loads pandas
 
         with contextlib.closing(self.connect()) as connection:
             insert_frame(connection, table, rows, self.name)

@@ -9,10 +9,11 @@ from psycopg.sql import SQL, Identifier
 
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import connection_reuse, sql
+from labkit.clusters import sql
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.queries import connection_reuse
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.loadgen.generator import write_load

@@ -11,7 +11,7 @@ from labkit import managers
 from labkit._internal import names, paths
 from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import app_privileges, private_folders, providers
+from labkit.clusters import private_folders, providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import state
@@ -19,6 +19,7 @@ from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.state import ClusterState
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import COMPOSE, DOCKER, EMBEDDED, ProviderName
+from labkit.clusters.queries import app_privileges
 from labkit.clusters.reservation import (
     cancel_teardown,
     claim_lab_cluster,

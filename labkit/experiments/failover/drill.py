@@ -89,7 +89,7 @@ class FailoverDrill:
             return
         refuse_import_on_windows(__name__)
         # Import these here, so that a recorded drill can be shown without psycopg.
-        from labkit.clusters import connection_reuse
+        from labkit.clusters.queries import connection_reuse
         from labkit.experiments.failover.trial import FailoverTrialSteps
         from labkit.kit.measuring.metrics_sampling import sample_all_metrics
         from labkit.kit.measuring.run_setup import preserve_sync_replication, run_on_cluster_with_generators

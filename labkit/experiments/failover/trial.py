@@ -12,9 +12,10 @@ import psycopg
 
 from labkit._internal.faults import PrimaryFault
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import connection_reuse, fault_injection
+from labkit.clusters import fault_injection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.queries import connection_reuse
 from labkit.errors import ClusterError
 from labkit.experiments.failover import unreplicated_rows
 from labkit.experiments.failover.parameters import PrimaryLossParameters

@@ -10,9 +10,10 @@ from psycopg import pq
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress, show_step_in_notebook
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import connection_reuse, sql
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.queries import connection_reuse
 from labkit.clusters.waiting import wait_until
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.kit.measuring.metrics_sampling import sample_host_cpu

@@ -16,10 +16,11 @@ from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import MIB, format_quantity
 from labkit._internal.progress import show_step_in_notebook
 from labkit._internal.sync_replication_setting import SyncCommitLevel
-from labkit.clusters import providers, sql, table_ownership
+from labkit.clusters import providers, sql
 from labkit.clusters.capabilities import SupportsReplicaRebuild
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.queries import table_ownership
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.experiments.streaming_replication.parameters import StreamingReplication

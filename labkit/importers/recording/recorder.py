@@ -12,8 +12,9 @@ from labkit._internal import interrupts, text_decoding
 from labkit._internal.names import API
 from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import log as logger
-from labkit.clusters import config_snapshot, connection_reuse, operation_events
+from labkit.clusters import config_snapshot, operation_events
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.queries import connection_reuse
 from labkit.errors import BadInput, LabkitError, RunError
 from labkit.importers.recording import request_log
 from labkit.importers.request_logs.parsed_log import sanitize_name

@@ -10,8 +10,9 @@ import psycopg
 
 from labkit._internal.number_formatting import join_with_and
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import query_results, query_text, session_statements, sql
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.queries import query_results, query_text, session_statements
 from labkit.errors import BadInput, ClusterError
 from labkit.kit.backend import indexes
 from labkit.kit.backend.lock_watch import LockWatch

@@ -12,9 +12,10 @@ from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sql_tokens import TOKEN
 from labkit._internal.statement_log.calls import LoggedCall, parse_parameters
-from labkit.clusters import query_text, sql
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.queries import query_text
 from labkit.errors import BadInput, ClusterError
 from labkit.kit.backend import sessions, statement_logging
 from labkit.kit.backend.probe import run_probe

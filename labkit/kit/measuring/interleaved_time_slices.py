@@ -17,10 +17,10 @@ from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.clusters.capabilities import SupportsOnDemandUsageMetrics
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.connection_reuse import reuse_connections
 from labkit.clusters.cpu_limits import get_cpu_limit
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
+from labkit.clusters.queries.connection_reuse import reuse_connections
 from labkit.clusters.system.cpu_throttle import PERIOD_S
 from labkit.errors import LoadError
 from labkit.kit.measuring.capacity_checks import query_connection_limit

@@ -11,8 +11,8 @@ from typing import Any
 from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters import operation_events
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.connection_reuse import reuse_connections
 from labkit.clusters.providers.embedded.network import read_delays_ms
+from labkit.clusters.queries.connection_reuse import reuse_connections
 from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
 from labkit.kit.measuring.outside_backend import find_backends, label_container

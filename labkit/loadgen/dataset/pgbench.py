@@ -6,7 +6,7 @@ from psycopg import errors
 
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.node import Node
-from labkit.clusters.table_ownership import mark_as_created_by_labkit
+from labkit.clusters.queries.table_ownership import mark_as_created_by_labkit
 from labkit.errors import BadInput, Declined
 
 _TABLES = {

@@ -9,9 +9,10 @@ from dataclasses import replace
 
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import Remedy
-from labkit.clusters import sql, table_ownership
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.queries import table_ownership
 from labkit.errors import LoadError
 from labkit.loadgen.generator import target_selection
 from labkit.loadgen.generator.arrivals import ClosedLoop

@@ -22,7 +22,7 @@ from psycopg.types.json import Jsonb
 
 import labkit
 from labkit._internal.full_text_frame import FullTextFrame, LogFrame
-from labkit.clusters.bulk_insert import insert_frame
+from labkit.clusters.queries.bulk_insert import insert_frame
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, LabkitError
 

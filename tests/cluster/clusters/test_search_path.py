@@ -4,7 +4,7 @@ import pytest
 
 import labkit
 from labkit.cli.clusters import read_cluster_status
-from labkit.clusters.connection_reuse import reuse_connections
+from labkit.clusters.queries.connection_reuse import reuse_connections
 
 SHADOW_CATALOG = """
 CREATE SCHEMA shop; CREATE TABLE shop.orders AS SELECT 7 AS n;

@@ -8,7 +8,8 @@ import psycopg
 import pytest
 from fixtures.clusters import restart
 
-from labkit.clusters import connection_reuse, sql
+from labkit.clusters import sql
+from labkit.clusters.queries import connection_reuse
 from labkit.errors import ClusterError
 
 

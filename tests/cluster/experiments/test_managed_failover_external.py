@@ -12,9 +12,9 @@ from fixtures.counted_loads import WATCH_S, watch_until_written
 import labkit
 from labkit._internal import paths
 from labkit.analysis.animation import PotentialLoss
-from labkit.clusters import table_ownership
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.queries import table_ownership
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, Declined, LabkitError, WaitTimeout
 from labkit.experiments.managed_failover import findings

@@ -15,11 +15,11 @@ import pytest
 
 from labkit._internal import paths
 from labkit._internal.names import Anomaly, ReadPolicy
-from labkit.clusters import table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import User
 from labkit.clusters.providers.attach.provider import AttachProvider
-from labkit.clusters.table_ownership import is_created_by_labkit, mark_as_created_by_labkit
+from labkit.clusters.queries import table_ownership
+from labkit.clusters.queries.table_ownership import is_created_by_labkit, mark_as_created_by_labkit
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, Declined
 from labkit.experiments.read_consistency import fault_scenarios, findings, runner

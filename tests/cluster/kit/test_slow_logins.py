@@ -3,8 +3,8 @@
 import pytest
 
 import labkit
-from labkit.clusters import slow_logins
 from labkit.clusters.node import Node
+from labkit.clusters.queries import slow_logins
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
 

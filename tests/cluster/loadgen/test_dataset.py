@@ -5,7 +5,7 @@ import pytest
 
 import labkit
 from labkit._internal.progress import Progress
-from labkit.clusters import table_ownership
+from labkit.clusters.queries import table_ownership
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined
 from labkit.kit.measuring import user_scripts

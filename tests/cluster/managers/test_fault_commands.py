@@ -19,9 +19,9 @@ from fixtures.optional_programs import needs
 
 import labkit
 from labkit._internal import paths
-from labkit.clusters import table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.queries import table_ownership
 from labkit.clusters.system import local_ports, server_account
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError

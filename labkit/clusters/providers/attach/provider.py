@@ -33,8 +33,8 @@ from labkit.clusters.providers.attach.node import AttachedNode as AttachedNode
 from labkit.clusters.providers.attach.node import refuse_operation
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import ATTACH
+from labkit.clusters.queries.table_ownership import build_created_by_labkit_sql
 from labkit.clusters.replica_lag import find_diverged_replicas
-from labkit.clusters.table_ownership import build_created_by_labkit_sql
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 MIN_MAJOR = 14

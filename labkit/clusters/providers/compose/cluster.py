@@ -34,8 +34,8 @@ from labkit.clusters.providers.compose.project import ProjectEngine
 from labkit.clusters.providers.compose.records import FailoverRecord, StackRecords, read_promotion_time
 from labkit.clusters.providers.compose.servers import Server
 from labkit.clusters.providers.provider_metadata import COMPOSE
-from labkit.clusters.query_parameters import NumpyCursor
-from labkit.clusters.recovery_conflicts import statement_listener
+from labkit.clusters.queries.query_parameters import NumpyCursor
+from labkit.clusters.queries.recovery_conflicts import statement_listener
 from labkit.clusters.sql import Role
 from labkit.errors import BadInput, ClusterError, Declined
 

@@ -19,7 +19,7 @@ from psycopg.conninfo import make_conninfo
 from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
-from labkit.clusters import app_privileges, connection_reuse, sql
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import DATABASE, Node
 from labkit.clusters.providers import server_exits
@@ -27,6 +27,7 @@ from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.startup_checks import CONNECTION_OPTIONS, check_replica_count, make_port_mismatch_error
+from labkit.clusters.queries import app_privileges, connection_reuse
 from labkit.clusters.system import conf_files, processes
 from labkit.clusters.system.binaries import PostgresBinaries
 from labkit.clusters.system.local_ports import HOST

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from labkit._internal import names
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
-from labkit.clusters.table_ownership import is_created_by_labkit, mark_as_created_by_labkit
+from labkit.clusters.queries.table_ownership import is_created_by_labkit, mark_as_created_by_labkit
 from labkit.errors import BadInput
 
 if TYPE_CHECKING:

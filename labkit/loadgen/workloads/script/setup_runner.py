@@ -17,8 +17,9 @@ import psycopg
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit._internal.sql_tokens import NAME_PATTERN
-from labkit.clusters import sql, tablespaces
+from labkit.clusters import sql
 from labkit.clusters.node import Node
+from labkit.clusters.queries import tablespaces
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined, WaitTimeout
 from labkit.loadgen.workloads.script.steps import Script, Statement

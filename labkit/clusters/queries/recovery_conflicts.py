@@ -12,7 +12,7 @@ from typing import Any, Self
 from psycopg.errors import SerializationFailure
 from psycopg.pq import TransactionStatus
 
-from labkit.clusters.query_parameters import NumpyCursor
+from labkit.clusters.queries.query_parameters import NumpyCursor
 
 _MAX_RETRIES = 5
 statement_listener: ContextVar[Callable[[NumpyCursor, Any, Any], None] | None] = ContextVar("listener", default=None)

@@ -19,7 +19,7 @@ from pandas.api.extensions import ExtensionArray, ExtensionDtype, register_exten
 from pandas.api.indexers import check_array_indexer
 
 from labkit._internal.lsn import parse_lsn
-from labkit.clusters.query_values import Lsn
+from labkit.clusters.queries.query_values import Lsn
 
 
 def _is_lsn(text: str | None) -> bool:

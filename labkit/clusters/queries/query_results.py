@@ -15,9 +15,9 @@ from psycopg.sql import Composable
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.full_text_frame import PLAN_COLUMN, FullTextFrame
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import query_text, query_values, session_statements, tablespaces
-from labkit.clusters.lsn_column import LsnArray
-from labkit.clusters.query_text import Statement
+from labkit.clusters.queries import query_text, query_values, session_statements, tablespaces
+from labkit.clusters.queries.lsn_column import LsnArray
+from labkit.clusters.queries.query_text import Statement
 from labkit.clusters.sql import Connection
 from labkit.errors import BadInput, ClusterError
 

@@ -13,8 +13,8 @@ from typing import Any, Self
 from psycopg.sql import Composable
 
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import query_text
-from labkit.clusters.query_parameters import NumpyCursor
+from labkit.clusters.queries import query_text
+from labkit.clusters.queries.query_parameters import NumpyCursor
 from labkit.errors import Declined
 
 _IN_PLACE = re.compile(r" location ''(?: with |$)")

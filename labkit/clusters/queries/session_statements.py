@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from labkit.clusters.query_text import Statement
+from labkit.clusters.queries.query_text import Statement
 
 # BEGIN, START TRANSACTION READ ONLY
 _BEGINS_TRANSACTION = re.compile(r"(?:begin|start transaction)\b")
