@@ -18,15 +18,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, make_text_remedy
 from labkit.cli import doctor, error_text, manager_status
 from labkit.cli.options import as_json_option, make_older_than_option, print_result
-from labkit.clusters import (
-    disconnection,
-    reservation,
-    sql,
-    stall_diagnosis,
-    subscription_errors,
-    subscriptions,
-    topology,
-)
+from labkit.clusters import reservation, sql
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
 from labkit.clusters.providers import PROVIDERS, get_provider, server_exits
@@ -34,6 +26,7 @@ from labkit.clusters.providers.attach.provider import AttachedCluster
 from labkit.clusters.providers.interface import ClusterWasMoved
 from labkit.clusters.providers.provider_metadata import DOCKER, EMBEDDED, PROVIDER_DECLARATIONS, ProviderMetadata
 from labkit.clusters.queries import connection_reuse
+from labkit.clusters.replication import disconnection, stall_diagnosis, subscription_errors, subscriptions, topology
 from labkit.clusters.reservation import (
     find_killed_run_of_cluster,
     mark_as_user_owned,

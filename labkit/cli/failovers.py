@@ -14,10 +14,11 @@ from labkit._internal.remedies import DEFAULT_PROVIDER, make_text_remedy
 from labkit.cli import error_text, manager_status
 from labkit.cli.clusters import add_cluster_options, cluster_name_option, reserve_existing_cluster
 from labkit.cli.options import as_json_option, print_result
-from labkit.clusters import sql, sync_replication
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.operations import Operation
+from labkit.clusters.replication import sync_replication
 from labkit.course.exercises.live_cluster.exercise import reject_exercise_cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.failover import FailoverSteps, Policy, cascades, progress_journal, rejoining

@@ -17,20 +17,7 @@ from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
-from labkit.clusters import (
-    archiving,
-    cpu_limits,
-    disconnection,
-    pending_sync_config,
-    replay_blockers,
-    replica_isolation,
-    replica_lag,
-    sql,
-    stall_diagnosis,
-    subscriptions,
-    sync_replication,
-    topology,
-)
+from labkit.clusters import cpu_limits, sql
 from labkit.clusters.capabilities import SupportsNetworkFaults
 from labkit.clusters.node import (
     Node,
@@ -43,7 +30,19 @@ from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.operations import Operation
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
 from labkit.clusters.queries import connection_reuse
-from labkit.clusters.replication_password import explain_password_on_timeout
+from labkit.clusters.replication import (
+    archiving,
+    disconnection,
+    pending_sync_config,
+    replay_blockers,
+    replica_isolation,
+    replica_lag,
+    stall_diagnosis,
+    subscriptions,
+    sync_replication,
+    topology,
+)
+from labkit.clusters.replication.replication_password import explain_password_on_timeout
 from labkit.clusters.sql import Connection, Role
 from labkit.clusters.waiting import becomes_true_within, wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
@@ -209,7 +208,7 @@ class Cluster:
         Passwords are masked. An unresponsive node, and a value that the login may not read, are marked as such.
         `defaults=False` omits libpq's defaults in primary_conninfo, and the optional features that no node uses.
         """
-        from labkit.clusters.replication_setup import tabulate_replication_setup  # loads pandas
+        from labkit.clusters.replication.replication_setup import tabulate_replication_setup  # loads pandas
 
         return tabulate_replication_setup(self.nodes, defaults=defaults)
 

@@ -28,8 +28,8 @@ from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit._internal.remedies import Remedy
 from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.queries import connection_reuse
+from labkit.clusters.replication.wal import is_segment_file_name
 from labkit.clusters.waiting import wait_until
-from labkit.clusters.wal import is_segment_file_name
 from labkit.errors import ClusterError
 
 Role = Literal["primary", "replica"]

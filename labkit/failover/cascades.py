@@ -13,7 +13,7 @@ from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.clusters.topology import find_upstream, parse_own_slot
+from labkit.clusters.replication.topology import find_upstream, parse_own_slot
 from labkit.errors import ClusterError
 from labkit.failover import offline_state
 

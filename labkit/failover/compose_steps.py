@@ -14,11 +14,12 @@ from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names
-from labkit.clusters import promotion, sql
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose import checks, managers, primaries, records, replication, replication_access
 from labkit.clusters.providers.provider_metadata import COMPOSE
+from labkit.clusters.replication import promotion
 from labkit.clusters.waiting import becomes_true_within
 from labkit.errors import ClusterError
 from labkit.failover import progress_journal, rules

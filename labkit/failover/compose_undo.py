@@ -16,7 +16,7 @@ from psycopg.conninfo import conninfo_to_dict
 from labkit._internal.number_formatting import format_quantity, join_with_and
 from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import disconnection, sql
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import checks, entrypoints, replication, replication_access
@@ -24,7 +24,8 @@ from labkit.clusters.providers.compose.base_backup import BaseBackup
 from labkit.clusters.providers.compose.project import list_host_names
 from labkit.clusters.providers.compose.records import FailoverRecord, StackRecords
 from labkit.clusters.providers.compose.replication import get_control
-from labkit.clusters.replication_password import explain_password_on_timeout
+from labkit.clusters.replication import disconnection
+from labkit.clusters.replication.replication_password import explain_password_on_timeout
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, Declined, LabkitError
 from labkit.failover import progress_journal

@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from labkit.clusters import sql, timeline_history
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.timeline_history import TimelineHistory
+from labkit.clusters.replication import timeline_history
+from labkit.clusters.replication.timeline_history import TimelineHistory
 from labkit.failover import offline_state, progress_journal
 from labkit.failover.rules import SurveyedReplica
 

@@ -9,10 +9,11 @@ from dataclasses import replace
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import sql, sync_replication, topology
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.provider_metadata import COMPOSE
+from labkit.clusters.replication import sync_replication, topology
 from labkit.errors import ClusterError
 from labkit.failover import (
     FailoverSteps,

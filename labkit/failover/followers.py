@@ -12,10 +12,11 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import Remedy
-from labkit.clusters import disconnection, replay_blockers, sql, timeline_history
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.streaming_check import describe_divergence, describe_missing_wal
+from labkit.clusters.replication import disconnection, replay_blockers, timeline_history
+from labkit.clusters.replication.streaming_check import describe_divergence, describe_missing_wal
 from labkit.clusters.waiting import becomes_true_within
 from labkit.errors import ClusterError
 from labkit.failover import cascades, divergence

@@ -22,8 +22,8 @@ from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.clusters.node_log import SupportsTimestampedLog
 from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.replication.sync_replication import SYNC_STANDBY_LOG_LINE
 from labkit.clusters.server_log import LOGGING_SETTINGS, STARTUP_MESSAGE
-from labkit.clusters.sync_replication import SYNC_STANDBY_LOG_LINE
 from labkit.errors import ClusterError
 
 _LOG_LINES = (2000, 100_000)

@@ -11,10 +11,11 @@ from labkit._internal import sync_replication_setting
 from labkit._internal.number_formatting import join_with_and
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import pending_sync_config, sql, sync_replication, timeline_history
+from labkit.clusters import sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
+from labkit.clusters.replication import pending_sync_config, sync_replication, timeline_history
 from labkit.errors import ClusterError
 from labkit.failover import (
     candidates,

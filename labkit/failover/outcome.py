@@ -7,11 +7,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from labkit._internal.lsn import parse_lsn
-from labkit.clusters import sql, timeline_history
+from labkit.clusters import sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.timeline_history import TimelineFork
+from labkit.clusters.replication import timeline_history
+from labkit.clusters.replication.timeline_history import TimelineFork
 from labkit.errors import ClusterError
 from labkit.failover import offline_state
 from labkit.failover.candidates import PromotionDecision

@@ -15,9 +15,9 @@ from pathlib import Path
 from labkit._internal import files
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import pending_sync_config
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
+from labkit.clusters.replication import pending_sync_config
 from labkit.errors import ClusterError
 
 

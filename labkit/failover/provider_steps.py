@@ -7,9 +7,10 @@ from collections.abc import Iterable, Sequence
 
 from labkit._internal.remedies import Remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import promotion, sql
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.replication import promotion
 from labkit.failover import rules, surviving_replicas
 from labkit.failover.old_primary import OldPrimary
 

@@ -16,12 +16,13 @@ from labkit._internal import sync_replication_setting
 from labkit._internal.progress import print_to_stderr
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import pending_sync_config, replay_blockers, sql, sync_replication, timeline_history
+from labkit.clusters import sql
 from labkit.clusters.base_backup_capability import SupportsBaseBackup
 from labkit.clusters.capabilities import Isolatable, SupportsOfflineFileAccess, list_files_or_none
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.queries import connection_reuse
+from labkit.clusters.replication import pending_sync_config, replay_blockers, sync_replication, timeline_history
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.failover import (
     cascades,

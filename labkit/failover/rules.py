@@ -22,7 +22,7 @@ from enum import Enum
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import replay_blockers
+from labkit.clusters.replication import replay_blockers
 from labkit.clusters.sql import Role
 
 DEFAULT_PRIORITY = 100

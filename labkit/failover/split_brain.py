@@ -6,10 +6,11 @@ from dataclasses import dataclass
 
 from labkit._internal.lsn import parse_lsn
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import sql, timeline_history, wal
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.timeline_history import TimelineHistory
+from labkit.clusters.replication import timeline_history, wal
+from labkit.clusters.replication.timeline_history import TimelineHistory
 from labkit.clusters.waiting import becomes_true_within
 from labkit.errors import ClusterError
 from labkit.failover import offline_state

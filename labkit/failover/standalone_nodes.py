@@ -13,7 +13,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import added_nodes, state
 from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.server import get_embedded_server
-from labkit.clusters.topology import find_upstream
+from labkit.clusters.replication.topology import find_upstream
 from labkit.errors import ClusterError
 from labkit.failover.liveness import STATEMENT_TIMEOUT_S, enforce_timeout
 

@@ -22,10 +22,11 @@ import psycopg
 from labkit._internal import progress
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import disconnection, promotion, replay_blockers, sql, sync_replication
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.operations import Operation
+from labkit.clusters.replication import disconnection, promotion, replay_blockers, sync_replication
 from labkit.errors import ClusterError, LabkitError
 from labkit.failover import (
     candidates,

@@ -7,9 +7,10 @@ from collections.abc import Mapping, Sequence
 
 import psycopg
 
-from labkit.clusters import fault_injection, replay_blockers, sql
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.replication import replay_blockers
 from labkit.clusters.waiting import becomes_true_within, wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.failover import cascades, divergence, offline_state, rules

@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import disconnection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.replication import disconnection
 from labkit.errors import ClusterError
 from labkit.failover import standalone_nodes
 from labkit.failover.policy import Policy

@@ -15,7 +15,7 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import checks, records
 from labkit.clusters.providers.compose.replication import get_control
-from labkit.clusters.timeline_history import TimelineHistory
+from labkit.clusters.replication.timeline_history import TimelineHistory
 from labkit.errors import Declined
 from labkit.failover import offline_state
 

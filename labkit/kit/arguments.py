@@ -16,10 +16,10 @@ from pydantic import Field
 
 from labkit._internal import names
 from labkit._internal.names import INLINE_SCRIPT_NAME, INSERT, LOAD_TEST, Policy
-from labkit.clusters import subscriptions
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.queries import connection_reuse, slow_logins
+from labkit.clusters.replication import subscriptions
 from labkit.errors import BadInput, ClusterError
 from labkit.kit import http_arguments
 from labkit.kit.http_api import ApiRequest

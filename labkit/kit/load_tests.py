@@ -24,11 +24,12 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import Progress, print_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import operation_events, stall_diagnosis
+from labkit.clusters import operation_events
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.clusters.queries import connection_reuse, slow_logins
-from labkit.clusters.replica_isolation import is_asynchronous
+from labkit.clusters.replication import stall_diagnosis
+from labkit.clusters.replication.replica_isolation import is_asynchronous
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, LabkitError, LoadError, WaitTimeout
 from labkit.kit import http_arguments

@@ -16,9 +16,10 @@ from typing import NamedTuple
 import psycopg
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.clusters import sql, subscriptions, timeline_history
+from labkit.clusters import sql
 from labkit.clusters.node import Node
-from labkit.clusters.timeline_history import TimelineFork
+from labkit.clusters.replication import subscriptions, timeline_history
+from labkit.clusters.replication.timeline_history import TimelineFork
 from labkit.kit.key_lookup import FoundRows, KeyColumn, is_unlogged
 from labkit.kit.rows_in_transit import find_live_primary
 from labkit.results.key_log import LoggedWrite

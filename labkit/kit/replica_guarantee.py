@@ -10,8 +10,9 @@ import datetime as dt
 import psycopg
 
 from labkit._internal.sync_replication_setting import REMOTE_LEVELS
-from labkit.clusters import sql, timeline_history
+from labkit.clusters import sql
 from labkit.clusters.node import Node
+from labkit.clusters.replication import timeline_history
 from labkit.errors import ClusterError
 from labkit.results.schema.events import UserOperation
 from labkit.results.store import Run

@@ -15,9 +15,10 @@ import psycopg
 
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
-from labkit.clusters import sql, subscriptions, timeline_history
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.replication import subscriptions, timeline_history
 from labkit.errors import BadInput, ClusterError
 from labkit.failover import readback
 from labkit.kit import key_lookup, primary_outages, reissued_keys, replica_guarantee, rows_in_transit

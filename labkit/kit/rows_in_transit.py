@@ -6,9 +6,10 @@ import contextlib
 import time
 
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import disconnection, replica_lag, sql, subscriptions
+from labkit.clusters import sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.queries import connection_reuse
+from labkit.clusters.replication import disconnection, replica_lag, subscriptions
 from labkit.clusters.waiting import becomes_true_within, wait_until
 from labkit.errors import ClusterError, WaitTimeout
 

@@ -10,9 +10,9 @@ import time
 from collections.abc import Iterator
 
 from labkit._internal.progress import print_notice
-from labkit.clusters import stall_diagnosis
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.replication import stall_diagnosis
 from labkit.errors import BadInput, ClusterError, LoadError, WaitTimeout
 from labkit.kit.arguments import ValidatedLoadTest
 from labkit.results.store import Run

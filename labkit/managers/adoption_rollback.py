@@ -17,8 +17,8 @@ from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, EmbeddedProvider
 from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
+from labkit.clusters.replication.wal import is_segment_file_name
 from labkit.clusters.system import processes
-from labkit.clusters.wal import is_segment_file_name
 from labkit.managers import manager_record
 
 _AUTO_CONF, _SLOT_FOLDER = "postgresql.auto.conf", "pg_replslot"

@@ -13,12 +13,13 @@ from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import sql, stall_diagnosis, sync_replication
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE
 from labkit.clusters.providers.attach.provider import AttachProvider
 from labkit.clusters.queries import table_ownership
+from labkit.clusters.replication import stall_diagnosis, sync_replication
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.loadgen.generator import server_limits

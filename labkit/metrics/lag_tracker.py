@@ -16,9 +16,9 @@ from collections.abc import Collection, Container, Iterator, Mapping
 from typing import NamedTuple
 
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.subscriptions import LogicalSlot, select_external_slots
-from labkit.clusters.timeline_history import is_outside_history
-from labkit.clusters.wal import PAGE_BYTES
+from labkit.clusters.replication.subscriptions import LogicalSlot, select_external_slots
+from labkit.clusters.replication.timeline_history import is_outside_history
+from labkit.clusters.replication.wal import PAGE_BYTES
 from labkit.errors import ClusterError
 from labkit.metrics.probe import Reading
 

@@ -17,11 +17,12 @@ from typing import Any, cast
 import psycopg
 
 from labkit._internal.names import DISCONNECTED_PREFIX
-from labkit.clusters import sql, subscriptions
+from labkit.clusters import sql
 from labkit.clusters.capabilities import NodeControl, ResourceUsage, SupportsOnDemandUsageMetrics, SupportsUsageMetrics
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.clusters.replica_lag import match_replication_rows
+from labkit.clusters.replication import subscriptions
+from labkit.clusters.replication.replica_lag import match_replication_rows
 from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
 from labkit.metrics.lag_tracker import LagTracker, PrimarySample, ReplicaFeedback, ReplicationState

@@ -14,9 +14,10 @@ from collections.abc import Callable
 from typing import Any
 
 from labkit.cli import main
-from labkit.clusters import fault_injection, promotion, sql
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.replication import promotion
 from labkit.failover import FailoverSteps, candidates, rejoining, surviving_replicas
 
 PLACES: dict[str, tuple[Any, str, bool]] = {

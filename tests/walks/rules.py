@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from unittest import mock
 
 from labkit._internal.progress import log
-from labkit.clusters import sync_replication
 from labkit.clusters.node import Node
+from labkit.clusters.replication import sync_replication
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.failover.offline_state import has_standby_signal
 from walks.world import SOON_S, SUBSCRIBER, World

@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING
 from labkit._internal import files
 from labkit._internal.number_formatting import MIB, format_quantity
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
-from labkit.clusters import disconnection, sql, topology
+from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.clusters.providers import config_files, provider_metadata, server_exits
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.reconfiguration import PER_NODE_SETTINGS, start_replica_after_lowered_settings
+from labkit.clusters.replication import disconnection, topology
 from labkit.clusters.system import local_ports, machine
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 

@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterator, Sequence
 
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.animation import LeaderLease
-from labkit.clusters import reservation, sync_replication
+from labkit.clusters import reservation
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import EMBEDDED
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.waiting import wait_until
 from labkit.course.playground.cluster_control import SERVER_SETTINGS, ClusterControl
 from labkit.errors import ClusterError

@@ -14,11 +14,11 @@ import time
 from labkit._internal import interrupts
 from labkit._internal.progress import Progress, print_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import stall_diagnosis, sync_replication
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.queries import table_ownership
+from labkit.clusters.replication import stall_diagnosis, sync_replication
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.experiments.managed_failover.parameters import COMMAND_FAULT_NAME, EXTERNAL_MANAGER, ManagedFailover

@@ -16,10 +16,11 @@ import psycopg
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import promotion, sql
+from labkit.clusters import sql
 from labkit.clusters.capabilities import SupportsFileDamage, SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.replication import promotion
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.promotion_crash.parameters import CAUSES, PromotionCrash

@@ -15,10 +15,10 @@ from labkit._internal.names import REGISTERS, ReadPolicy, ReadScenario
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress, print_notice
 from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
-from labkit.clusters import stall_diagnosis, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS
 from labkit.clusters.queries import table_ownership
+from labkit.clusters.replication import stall_diagnosis, sync_replication
 from labkit.clusters.system import binaries
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.read_consistency import checker

@@ -25,22 +25,13 @@ from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import (
-    host_info,
-    node_log,
-    private_folders,
-    providers,
-    reservation,
-    resource_limits,
-    subscriptions,
-    sync_replication,
-    topology,
-)
+from labkit.clusters import host_info, node_log, private_folders, providers, reservation, resource_limits
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded.cluster_template import TemplateCloner
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.queries import connection_reuse, slow_logins
+from labkit.clusters.replication import subscriptions, sync_replication, topology
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
 from labkit.kit import up_down
 from labkit.kit.measuring import cluster_for_run, notebook_runs, running_demos

@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from labkit._internal.names import INSERT, REGISTER_TABLE
 from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import stall_diagnosis
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.provider_metadata import COMPOSE, PROVIDER_DECLARATIONS
 from labkit.clusters.queries import table_ownership
+from labkit.clusters.replication import stall_diagnosis
 from labkit.errors import BadInput, ClusterError
 from labkit.kit import up_down
 from labkit.kit.measuring.capacity_checks import (

@@ -25,7 +25,7 @@ from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, Embedd
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
 from labkit.clusters.relays.relay import RelayRoute
-from labkit.clusters.stall_diagnosis import GRACE_PERIOD_S
+from labkit.clusters.replication.stall_diagnosis import GRACE_PERIOD_S
 from labkit.clusters.system import local_ports, processes, server_account
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until

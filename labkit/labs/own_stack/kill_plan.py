@@ -10,13 +10,13 @@ from labkit._internal.names import FailIf
 from labkit._internal.progress import is_interactive_notebook, print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis import run_answers
-from labkit.clusters import topology
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose import checks, managers
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.project import find_mount
 from labkit.clusters.providers.compose.replication import get_control
+from labkit.clusters.replication import topology
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError, RunNotFound
 from labkit.kit.backend import failed_requests, waiting
 from labkit.kit.backend.discovery.trial_commits import TrialCommits

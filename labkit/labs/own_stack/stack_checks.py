@@ -11,7 +11,6 @@ from typing import Any
 from labkit._internal.number_formatting import join_with_and
 from labkit._internal.progress import is_interactive_notebook, is_unattended_notebook, print_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import disconnection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose import checks, managers
@@ -19,6 +18,7 @@ from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.project import LISTED_PROJECT
 from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.compose.replication import REBUILD_ADVICE, get_control
+from labkit.clusters.replication import disconnection
 from labkit.errors import BadInput, Declined
 from labkit.failover.compose_undo import FailoverUndo
 from labkit.kit.backend.discovery.trial_commits import warn_about_missing_replicas

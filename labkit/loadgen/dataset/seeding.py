@@ -20,10 +20,11 @@ from psycopg.sql import SQL, Identifier
 from labkit._internal.number_formatting import GIB, format_gib, format_quantity
 from labkit._internal.progress import Progress
 from labkit._internal.remedies import make_env_variable_remedy, make_text_remedy
-from labkit.clusters import replica_lag, sql, stall_diagnosis
+from labkit.clusters import sql
 from labkit.clusters.providers.provider_metadata import COMPOSE, PROVIDER_DECLARATIONS
 from labkit.clusters.queries import table_ownership
 from labkit.clusters.queries.table_ownership import check_replaceable, is_created_by_labkit, mark_as_created_by_labkit
+from labkit.clusters.replication import replica_lag, stall_diagnosis
 from labkit.clusters.system import machine
 from labkit.errors import ClusterError, Declined
 from labkit.loadgen.dataset import users_table

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import socket
 
-from labkit.clusters import timeline_history
 from labkit.clusters.capabilities import list_files_or_none
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, explain_why_not_following_primary, query_role_or_none
+from labkit.clusters.replication import timeline_history
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.failover import cascades, followers, offline_state, progress_journal, rejoining, surviving_replicas
 from labkit.failover.rules import format_commit_count

@@ -16,13 +16,14 @@ from typing import Any
 from labkit._internal import names
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
-from labkit.clusters import sql, sync_replication
+from labkit.clusters import sql
 from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import query_role_or_none
 from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
 from labkit.clusters.relays import port_owner
 from labkit.clusters.relays.control import Relays
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.server_log import parse_log_entries
 from labkit.clusters.system import server_account
 from labkit.clusters.system.background_agents import BackgroundAgent

@@ -8,12 +8,12 @@ from collections.abc import Mapping
 
 from labkit._internal import paths
 from labkit._internal.remedies import Remedy
-from labkit.clusters import sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.system import background_agents, local_ports, server_account, server_account_files
 from labkit.errors import ClusterError
 from labkit.managers import manager_record

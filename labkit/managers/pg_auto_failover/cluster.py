@@ -14,10 +14,11 @@ from typing import Any
 
 from labkit._internal import names
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
-from labkit.clusters import sql, sync_replication
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.relays.control import Relays
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.managers.managed_cluster import (

@@ -15,13 +15,14 @@ import time
 
 from labkit._internal import paths
 from labkit._internal.remedies import make_env_variable_remedy
-from labkit.clusters import sql, sync_replication
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
 from labkit.clusters.relays.control import Relays
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.system import (
     background_agents,
     binaries,

@@ -17,10 +17,11 @@ from pathlib import Path
 from typing import get_args
 
 from labkit._internal import names
-from labkit.clusters import replica_lag, sql, timeline_history
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node, query_role_or_none
 from labkit.clusters.relays.control import Relays
+from labkit.clusters.replication import replica_lag, timeline_history
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.managers.managed_cluster import (
     ClusterMember,

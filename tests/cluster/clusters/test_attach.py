@@ -16,7 +16,7 @@ from psycopg.sql import SQL, Literal
 
 import labkit
 from labkit._internal import paths
-from labkit.clusters import sql, stall_diagnosis
+from labkit.clusters import sql
 from labkit.clusters.capabilities import (
     CpuLimitable,
     Isolatable,
@@ -28,6 +28,7 @@ from labkit.clusters.capabilities import (
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.provider import AttachProvider
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.replication import stall_diagnosis
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.failover.steps import FailoverSteps

@@ -12,9 +12,10 @@ from psycopg.conninfo import conninfo_to_dict
 
 import labkit
 from labkit.cli.clusters import read_cluster_status
-from labkit.clusters import sql, sync_replication
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 

@@ -7,8 +7,8 @@ import pytest
 import labkit
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.cli.clusters import read_cluster_status
-from labkit.clusters import disconnection, sync_replication
 from labkit.clusters.operation_events import listen_for_operations
+from labkit.clusters.replication import disconnection, sync_replication
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, Declined
 from labkit.failover import Refused
@@ -66,7 +66,7 @@ def test_repeated_reconnect_finishes_an_interrupted_one(trio):
         replica.disconnect()
         pg1.sql("INSERT INTO marks VALUES (1)")
         missed_lsn = pg1.lsn().flushed
-        interrupt = mock.patch(f"labkit.clusters.disconnection.{step}", side_effect=KeyboardInterrupt)
+        interrupt = mock.patch(f"labkit.clusters.replication.disconnection.{step}", side_effect=KeyboardInterrupt)
         with interrupt, pytest.raises(KeyboardInterrupt):
             replica.reconnect()
         replica.reconnect()

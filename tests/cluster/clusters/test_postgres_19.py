@@ -18,12 +18,13 @@ from fixtures.optional_programs import needs, postgres_19
 
 from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit.cli import doctor
-from labkit.clusters import fault_injection, sql, wal
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.replication import wal
 from labkit.clusters.system.server_account_files import create_private_node_folder
 from labkit.clusters.waiting import wait_until
 from labkit.errors import LabkitError

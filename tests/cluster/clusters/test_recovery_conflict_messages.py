@@ -2,7 +2,8 @@
 
 import pytest
 
-from labkit.clusters import replay_blockers, sql
+from labkit.clusters import sql
+from labkit.clusters.replication import replay_blockers
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
 

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from labkit.clusters import disconnection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.node import AttachedNode
+from labkit.clusters.replication import disconnection
 
 
 def test_setup_is_shown_in_full_without_secrets_for_any_login(own_cluster):

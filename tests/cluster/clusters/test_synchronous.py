@@ -8,7 +8,7 @@ import pytest
 
 from labkit.clusters import fault_injection
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.sync_replication import read_logged_sync_standbys
+from labkit.clusters.replication.sync_replication import read_logged_sync_standbys
 from labkit.errors import BadInput, WaitTimeout
 
 

@@ -16,10 +16,11 @@ from fixtures.command_line import invoke
 from fixtures.process_state import filter_by_command
 
 import labkit
-from labkit.clusters import fault_injection, providers, sync_replication
+from labkit.clusters import fault_injection, providers
 from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.system import procfs
 from labkit.clusters.waiting import wait_until
 from labkit.course.lessons.failover import LESSON

@@ -14,9 +14,10 @@ from fixtures.clusters import MakeCluster, insert, rows, write_wal
 from fixtures.command_line import on_own
 
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import fault_injection, sql, timeline_history
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.replication import timeline_history
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.experiments.routing.replica_watcher import select_eligible_replicas

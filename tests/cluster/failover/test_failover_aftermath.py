@@ -11,9 +11,10 @@ import pytest
 from fixtures.clusters import MakeCluster, write_wal
 from fixtures.command_line import invoke, on_own
 
-from labkit.clusters import fault_injection, sync_replication
+from labkit.clusters import fault_injection
 from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.failover import FailoverSteps, Policy

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from labkit.clusters import fault_injection, sql, sync_replication
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.waiting import wait_until
 from labkit.failover import Refused, cascades, rejoining
 

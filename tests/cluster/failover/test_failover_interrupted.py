@@ -20,12 +20,13 @@ from subprocesses import failover_cut_off
 
 from labkit._internal import paths
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import fault_injection, sql, sync_replication
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.system import processes
 from labkit.failover import FailoverSteps, Policy, progress_journal
 from labkit.results.event_types import build_event

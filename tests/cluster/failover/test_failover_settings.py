@@ -10,10 +10,11 @@ from fixtures.command_line import on_own
 from fixtures.each_provider import docker_before_release
 
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import fault_injection, sql, sync_replication
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, explain_why_not_following_primary
 from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.failover import offline_state

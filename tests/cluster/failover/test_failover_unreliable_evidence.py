@@ -13,10 +13,11 @@ from fixtures.clusters import MakeCluster, paused, write_wal
 from fixtures.command_line import invoke, on_own
 
 from labkit._internal.number_formatting import MIB
-from labkit.clusters import fault_injection, sql, sync_replication
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.replication import sync_replication
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.failover import FailoverSteps, Policy, progress_journal
 from labkit.managers.failure_detector import FailureDetector

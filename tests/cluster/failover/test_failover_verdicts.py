@@ -10,7 +10,8 @@ import pytest
 from fixtures.clusters import insert, restart, rows
 from fixtures.command_line import on_own
 
-from labkit.clusters import fault_injection, replay_blockers, sql
+from labkit.clusters import fault_injection, sql
+from labkit.clusters.replication import replay_blockers
 from labkit.failover import FailoverSteps, Refused, outcome
 from labkit.failover.rules import SurveyedReplica
 

@@ -10,10 +10,11 @@ import pytest
 from fixtures.clusters import MakeCluster, write_wal
 from fixtures.command_line import on_own
 
-from labkit.clusters import fault_injection, sql, timeline_history
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.replication import timeline_history
 from labkit.experiments.failover import unreplicated_rows
 from labkit.failover import FailoverSteps, readback
 from labkit.loadgen.generator import write_load

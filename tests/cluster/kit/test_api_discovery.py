@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 import labkit
-from labkit.clusters import stall_diagnosis
+from labkit.clusters.replication import stall_diagnosis
 from labkit.clusters.waiting import wait_until
 from labkit.kit.backend import backend as backend_module
 from labkit.kit.backend.discovery import backend_location, rejected_requests, trial_commits

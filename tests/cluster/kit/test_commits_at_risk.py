@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 import labkit
-from labkit.clusters import disconnection
+from labkit.clusters.replication import disconnection
 from labkit.errors import Declined, LoadError
 from labkit.kit import waiting_commits
 

@@ -10,7 +10,7 @@ from fixtures.optional_programs import needs
 from fixtures.sigterm_jobs import terminate_job
 
 import labkit
-from labkit.clusters import disconnection
+from labkit.clusters.replication import disconnection
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 LAYOUT = dataclasses.replace(AWKWARD, decoys=False, restart="no")

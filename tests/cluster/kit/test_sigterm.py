@@ -13,7 +13,7 @@ from fixtures.process_state import is_gone
 from fixtures.sigterm_jobs import terminate_job
 from jupyter_client.manager import start_new_kernel
 
-from labkit.clusters import disconnection
+from labkit.clusters.replication import disconnection
 from labkit.clusters.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("lab_data")

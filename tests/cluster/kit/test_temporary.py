@@ -20,8 +20,9 @@ from fixtures.clusters import data_in, folder_for_servers, in_memory, lose_disk,
 
 import labkit
 from labkit import BadInput, ClusterError, Node, Refused, TemporaryCluster
-from labkit.clusters import fault_injection, sync_replication
+from labkit.clusters import fault_injection
 from labkit.clusters.relays import control
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
 from labkit.failover import FailoverSteps, progress_journal

@@ -17,7 +17,8 @@ from psycopg.conninfo import conninfo_to_dict
 
 import labkit
 from labkit import Node, TemporaryCluster
-from labkit.clusters import sql, topology
+from labkit.clusters import sql
+from labkit.clusters.replication import topology
 from labkit.clusters.waiting import wait_until
 
 ORDER = "INSERT INTO orders VALUES (1)"

@@ -39,13 +39,14 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal import paths
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import sql, sync_replication
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.connection_strings import read_connection_strings
 from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.system import background_agents, processes
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout

@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 from fixtures.clusters import MakeCluster, commits, insert, lose_disk, rows
 
-from labkit.clusters import fault_injection, sync_replication
+from labkit.clusters import fault_injection
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.failover import FailoverSteps, Refused, rejoining

@@ -1,7 +1,7 @@
 """Replica lag from samples of WAL positions."""
 
-from labkit.clusters.subscriptions import LogicalSlot
-from labkit.clusters.wal import PAGE_BYTES
+from labkit.clusters.replication.subscriptions import LogicalSlot
+from labkit.clusters.replication.wal import PAGE_BYTES
 from labkit.metrics.lag_tracker import InitialLag, LagTracker, PrimarySample, ReplicaFeedback, ReplicationState
 
 

@@ -24,7 +24,7 @@ from psycopg.sql import SQL
 
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import sql, stall_diagnosis
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
 from labkit.clusters.operations import Operation
@@ -34,7 +34,8 @@ from labkit.clusters.providers.attach.node import refuse_operation
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import ATTACH
 from labkit.clusters.queries.table_ownership import build_created_by_labkit_sql
-from labkit.clusters.replica_lag import find_diverged_replicas
+from labkit.clusters.replication import stall_diagnosis
+from labkit.clusters.replication.replica_lag import find_diverged_replicas
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 MIN_MAJOR = 14

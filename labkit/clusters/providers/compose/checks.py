@@ -14,7 +14,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.error_text import format_remedies
 from labkit._internal.progress import log_notice
-from labkit.clusters import disconnection, node_log, replay_blockers, replication_password, server_log, sql
+from labkit.clusters import node_log, server_log, sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import entrypoints, managers, replication, replication_access, servers
 from labkit.clusters.providers.compose.containers import WITHOUT_RM
@@ -24,7 +24,8 @@ from labkit.clusters.providers.compose.project import LISTED_PROJECT, find_mount
 from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.compose.replication import get_control
 from labkit.clusters.providers.docker.engine import SERVICE_LABEL, Container, execute_in_container
-from labkit.clusters.stall_diagnosis import diagnose_waiting_commits
+from labkit.clusters.replication import disconnection, replay_blockers, replication_password
+from labkit.clusters.replication.stall_diagnosis import diagnose_waiting_commits
 from labkit.errors import ClusterError, Declined
 
 UNDO_CALL = "`undo_failover(discard_writes=True)`"

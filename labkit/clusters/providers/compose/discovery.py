@@ -12,7 +12,7 @@ from psycopg.conninfo import conninfo_to_dict
 from labkit._internal.missing_packages import refuse_import_on_windows
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import disconnection, sql
+from labkit.clusters import sql
 from labkit.clusters.providers.attach.provider import MIN_MAJOR
 from labkit.clusters.providers.compose import checks, logins, primaries
 from labkit.clusters.providers.compose.cluster import ComposeCluster
@@ -27,6 +27,7 @@ from labkit.clusters.providers.compose.records import UNFINISHED_UNDO, StackReco
 from labkit.clusters.providers.compose.separate_servers import REPLICA_ADVICE, describe_separate_servers
 from labkit.clusters.providers.compose.servers import Server, find_servers
 from labkit.clusters.providers.docker.engine import Container
+from labkit.clusters.replication import disconnection
 from labkit.errors import BadInput, ClusterError
 
 _MAINTENANCE_DATABASES = ("postgres", "template1")

@@ -12,7 +12,7 @@ from psycopg.sql import Composed, Identifier
 from psycopg.types.string import StrDumper
 
 from labkit.clusters.node import Node
-from labkit.clusters.replication_setup import mask_conninfo
+from labkit.clusters.replication.replication_setup import mask_conninfo
 
 _PROMOTION = "promote request|redo done|last completed tr|new timeline|recovery complete|to accept connections|is now a"
 _FOLLOWERS = "SELECT application_name, state, sync_state FROM pg_stat_replication WHERE state IS NOT NULL ORDER BY 1"

@@ -13,14 +13,15 @@ from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import disconnection, replication_password, sql, sync_replication, timeline_history
+from labkit.clusters import sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import replication_access
 from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
 from labkit.clusters.providers.compose.project import list_host_names, read_environment
 from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.docker.engine import SERVICE_LABEL
-from labkit.clusters.streaming_check import StreamingCheck, describe_divergence
+from labkit.clusters.replication import disconnection, replication_password, sync_replication, timeline_history
+from labkit.clusters.replication.streaming_check import StreamingCheck, describe_divergence
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 

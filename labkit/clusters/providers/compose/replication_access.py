@@ -10,12 +10,12 @@ from typing import Any
 from psycopg.conninfo import make_conninfo
 
 from labkit._internal.secret_masking import redact_passwords
-from labkit.clusters import replication_password
 from labkit.clusters.providers.compose import servers
 from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
 from labkit.clusters.providers.compose.project import find_path_on_host
 from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.docker import engine
+from labkit.clusters.replication import replication_password
 from labkit.errors import ClusterError
 
 HBA_FILE = "pg_hba.conf"

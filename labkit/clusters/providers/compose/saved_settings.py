@@ -8,12 +8,12 @@ from collections.abc import Iterator, Sequence
 
 from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
-from labkit.clusters import disconnection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose.managers import find_manager
 from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.compose.replication import get_control
+from labkit.clusters.replication import disconnection
 from labkit.errors import ClusterError
 
 _NAMES = ["synchronous_standby_names", "synchronous_commit"]

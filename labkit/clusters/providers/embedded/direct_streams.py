@@ -11,8 +11,9 @@ from collections.abc import Sequence
 
 from psycopg.conninfo import make_conninfo
 
-from labkit.clusters import disconnection, replay_blockers, sql, topology
+from labkit.clusters import sql
 from labkit.clusters.node import Node
+from labkit.clusters.replication import disconnection, replay_blockers, topology
 from labkit.clusters.waiting import becomes_true_within
 from labkit.errors import ClusterError
 

@@ -13,7 +13,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import sql, wal
+from labkit.clusters import sql
+from labkit.clusters.replication import wal
 from labkit.clusters.system import conf_files, server_account_files
 from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import ClusterError

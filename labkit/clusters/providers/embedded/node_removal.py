@@ -15,13 +15,14 @@ from labkit._internal.number_formatting import join_with_and
 from labkit._internal.progress import log, log_notice, print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names
-from labkit.clusters import disconnection, pending_sync_config, sql, sync_replication, topology
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.embedded import added_nodes, cpu_quota, state
 from labkit.clusters.providers.embedded.manual_start import find_upstream_by_port
 from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.server import get_embedded_server
+from labkit.clusters.replication import disconnection, pending_sync_config, sync_replication, topology
 from labkit.clusters.system import server_account_files
 from labkit.errors import BadInput, ClusterError, Declined
 

@@ -16,7 +16,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import EmbeddedServer, parse_auto_conf
-from labkit.clusters.subscriptions import PG_SUBSCRIPTION_FILE
+from labkit.clusters.replication.subscriptions import PG_SUBSCRIPTION_FILE
 from labkit.clusters.system import conf_files, server_account_files
 from labkit.clusters.system.server_account import ServerAccount
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import secrets
 from collections.abc import Sequence
 
-from labkit.clusters import promotion, sql
+from labkit.clusters import sql
 from labkit.clusters.capabilities import Killable, SupportsFileDamage
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.fault_injection import stop_wal_receiver
 from labkit.clusters.node import Node
+from labkit.clusters.replication import promotion
 from labkit.course.exercises.live_cluster.exercise import (
     ExerciseRows,
     LiveClusterExercise,

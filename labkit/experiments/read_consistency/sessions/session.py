@@ -18,7 +18,7 @@ from typing import Any
 
 import asyncpg
 
-from labkit.clusters.wal import find_last_record_end
+from labkit.clusters.replication.wal import find_last_record_end
 from labkit.experiments.read_consistency.sessions import policies as routing
 from labkit.experiments.read_consistency.sessions import register_table
 from labkit.experiments.read_consistency.sessions.node_connections import (

@@ -18,7 +18,7 @@ from psycopg import OperationalError, generators, pq
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.clusters.node import Node
-from labkit.clusters.replica_lag import find_diverged_replicas
+from labkit.clusters.replication.replica_lag import find_diverged_replicas
 from labkit.clusters.sql import Connection
 from labkit.errors import BadInput
 from labkit.loadgen.workloads.script import parameter_types

@@ -13,9 +13,9 @@ from collections.abc import Collection, Container, Iterable, Sequence
 from typing import Literal, NamedTuple
 
 from labkit._internal.names import EXTERNAL_SUBSCRIBER_PREFIX
-from labkit.clusters import topology
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
+from labkit.clusters.replication import topology
 from labkit.clusters.sql import Connection
 from labkit.errors import ClusterError
 

@@ -13,8 +13,9 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.full_text_frame import FullTextFrame
 from labkit._internal.secret_masking import SECRET_CONNECTION_OPTION
-from labkit.clusters import disconnection, sql
+from labkit.clusters import sql
 from labkit.clusters.node import Node
+from labkit.clusters.replication import disconnection
 from labkit.errors import ClusterError
 
 _SETTINGS = (

@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 
 from labkit._internal.lsn import format_lsn
-from labkit.clusters import sql, timeline_history
+from labkit.clusters import sql
+from labkit.clusters.replication import timeline_history
 from labkit.clusters.sql import Connection
 
 _STALLED_S = 1.0

@@ -11,9 +11,10 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from labkit._internal.lsn import parse_lsn
-from labkit.clusters import server_log, sql, timeline_history, wal
+from labkit.clusters import server_log, sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
+from labkit.clusters.replication import timeline_history, wal
 from labkit.errors import ClusterError
 
 _RECENT_FEEDBACK_S = 0.2  # A replica that receives WAL reports its position at once.

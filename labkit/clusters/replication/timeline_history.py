@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from labkit._internal.lsn import COMMIT_ORDER_TOLERANCE_S, parse_lsn
-from labkit.clusters import sql, wal
+from labkit.clusters import sql
+from labkit.clusters.replication import wal
 
 FileReader = Callable[[str, int, int], bytes]
 """A function that reads a file of the data directory, given its name, an offset and a length; b"" if it is missing."""

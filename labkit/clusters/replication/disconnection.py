@@ -20,11 +20,12 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from labkit._internal.names import DISCONNECTED_PREFIX
 from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import sql, timeline_history, topology
+from labkit.clusters import sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.operation_events import announce_operation
-from labkit.clusters.replication_password import explain_password_on_timeout
-from labkit.clusters.streaming_check import StreamingCheck
+from labkit.clusters.replication import timeline_history, topology
+from labkit.clusters.replication.replication_password import explain_password_on_timeout
+from labkit.clusters.replication.streaming_check import StreamingCheck
 from labkit.clusters.waiting import becomes_true_within, wait_until
 from labkit.errors import ClusterError, Declined, WaitTimeout
 

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from labkit._internal.number_formatting import format_quantity, join_with_and
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import ASYNC, list_standby_names
-from labkit.clusters import sql, sync_replication
+from labkit.clusters import sql
 from labkit.clusters.node import Node
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.waiting import becomes_true_within
 from labkit.errors import BadInput, ClusterError, Declined
 

@@ -11,8 +11,9 @@ from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
 from labkit._internal.sync_replication_setting import ASYNC, REMOTE_LEVELS, SyncReplicationSetting
-from labkit.clusters import disconnection, node_log, server_log, sql, topology
+from labkit.clusters import node_log, server_log, sql
 from labkit.clusters.node import Node, query_role_or_none
+from labkit.clusters.replication import disconnection, topology
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 

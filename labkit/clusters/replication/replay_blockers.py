@@ -15,8 +15,9 @@ import psycopg
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.number_formatting import join_with_and
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import sql, wal
+from labkit.clusters import sql
 from labkit.clusters.capabilities import NodeControl, SupportsOfflineFileAccess
+from labkit.clusters.replication import wal
 from labkit.errors import ClusterError
 
 # Settings that must be at least as high on a replica as on its primary (CheckRequiredParameterValues), keyed by their

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 
 from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
-from labkit.clusters import sync_replication
 from labkit.clusters.node import Node
+from labkit.clusters.replication import sync_replication
 from labkit.errors import Declined
 
 

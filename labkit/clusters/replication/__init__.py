@@ -1,0 +1,1 @@
+"""Replication between nodes: topology, lag, synchronous commits, disconnection, promotion, timelines and WAL."""
