@@ -18,9 +18,9 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from labkit._internal.faults import NODE_FAULTS
 from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import fault_injection, reconfiguration, sql
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, SupportsOfflineFileAccess
-from labkit.clusters.node_log import tabulate_log
+from labkit.clusters.logs.node_log import tabulate_log
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.queries import connection_reuse, slow_logins
 from labkit.clusters.queries.query_parameters import NumpyCursor
@@ -30,6 +30,7 @@ from labkit.clusters.replication import disconnection, promotion, replay_blocker
 from labkit.clusters.replication.replication_password import explain_password_on_timeout
 from labkit.clusters.replication.streaming_check import StreamingCheck
 from labkit.clusters.replication.topology import find_upstream as find_upstream
+from labkit.clusters.settings import reconfiguration
 from labkit.clusters.sql import Connection, Role, WalPosition
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until

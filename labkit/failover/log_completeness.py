@@ -17,13 +17,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from labkit._internal.sync_replication_setting import REMOTE_LEVELS
-from labkit.clusters import server_log, sql
+from labkit.clusters import sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
+from labkit.clusters.logs import server_log
+from labkit.clusters.logs.node_log import SupportsTimestampedLog
+from labkit.clusters.logs.server_log import LOGGING_SETTINGS, STARTUP_MESSAGE
 from labkit.clusters.node import Node
-from labkit.clusters.node_log import SupportsTimestampedLog
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.replication.sync_replication import SYNC_STANDBY_LOG_LINE
-from labkit.clusters.server_log import LOGGING_SETTINGS, STARTUP_MESSAGE
 from labkit.errors import ClusterError
 
 _LOG_LINES = (2000, 100_000)

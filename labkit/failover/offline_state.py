@@ -19,14 +19,14 @@ from functools import partial
 from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import join_with_and
 from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names
-from labkit.clusters import server_log
 from labkit.clusters.capabilities import SupportsOfflineFileAccess, list_files_or_none
+from labkit.clusters.logs import server_log
+from labkit.clusters.logs.server_log import STARTUP_MESSAGE, parse_timestamp
 from labkit.clusters.node import Node
 from labkit.clusters.replication import wal
 from labkit.clusters.replication.sync_replication import SYNC_STANDBY_LOG_LINE
 from labkit.clusters.replication.timeline_history import TimelineHistory, read_history_from_files
 from labkit.clusters.replication.wal import PAGE_BYTES, is_segment_file_name, page_header_size
-from labkit.clusters.server_log import STARTUP_MESSAGE, parse_timestamp
 from labkit.errors import BadInput, ClusterError
 from labkit.failover import log_completeness
 from labkit.failover.rules import SurveyedReplica, UnreplicatedWal

@@ -13,9 +13,9 @@ import psycopg
 from labkit._internal.lsn import parse_lsn
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql
+from labkit.clusters.logs.server_log import LOGGING_SETTINGS
 from labkit.clusters.node import Node
 from labkit.clusters.replication import sync_replication
-from labkit.clusters.server_log import LOGGING_SETTINGS
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.failover.liveness import is_responding
 from labkit.failover.log_completeness import ReportedLogging

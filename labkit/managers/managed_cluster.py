@@ -16,10 +16,10 @@ from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_t
 from labkit.clusters import fault_injection, sql
 from labkit.clusters.capabilities import Killable, SignalTiming, SupportsNetworkFaults
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.logs.server_log import parse_log_entries
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import time_effect
 from labkit.clusters.operations import Operation
-from labkit.clusters.server_log import parse_log_entries
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout

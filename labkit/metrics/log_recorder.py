@@ -19,8 +19,8 @@ from typing import Any, BinaryIO, NamedTuple
 from labkit._internal.log_entries import LogEntry, parse_entries
 from labkit._internal.log_values import omit_values_from_entry
 from labkit._internal.number_formatting import MIB
-from labkit.clusters import node_log, server_log
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.logs import node_log, server_log
 from labkit.clusters.node import Node
 from labkit.errors import LabkitError
 from labkit.results import json_files, layout

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from labkit._internal.log_entries import parse_entries
 from labkit._internal.number_formatting import MIB
 from labkit._internal.remedies import make_text_remedy
+from labkit.clusters.logs.server_log import STARTUP_MESSAGE
 from labkit.clusters.node import Node
-from labkit.clusters.server_log import STARTUP_MESSAGE
 from labkit.clusters.system import machine
 from labkit.clusters.waiting import becomes_true_within, quote_log
 from labkit.errors import ClusterError

@@ -14,8 +14,8 @@ from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.clusters.providers import config_files, provider_metadata, server_exits
 from labkit.clusters.providers.interface import ClusterSpec
-from labkit.clusters.reconfiguration import PER_NODE_SETTINGS, start_replica_after_lowered_settings
 from labkit.clusters.replication import disconnection, topology
+from labkit.clusters.settings.reconfiguration import PER_NODE_SETTINGS, start_replica_after_lowered_settings
 from labkit.clusters.system import local_ports, machine
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 

@@ -10,7 +10,8 @@ import psycopg
 
 from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import node_log, sql
+from labkit.clusters import sql
+from labkit.clusters.logs import node_log
 from labkit.clusters.replication import replay_blockers
 from labkit.clusters.waiting import NodeWithLog, wait_until
 from labkit.errors import ClusterError, WaitTimeout

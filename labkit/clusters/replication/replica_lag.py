@@ -11,8 +11,9 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from labkit._internal.lsn import parse_lsn
-from labkit.clusters import server_log, sql
+from labkit.clusters import sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
+from labkit.clusters.logs import server_log
 from labkit.clusters.node import Node
 from labkit.clusters.replication import timeline_history, wal
 from labkit.errors import ClusterError

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters.node_log import read_raw_tail
+from labkit.clusters.logs.node_log import read_raw_tail
 from labkit.errors import WaitTimeout
 
 if TYPE_CHECKING:

@@ -18,7 +18,8 @@ from labkit._internal.error_text import escape_control_characters
 from labkit._internal.log_entries import LogEntry, parse_entries
 from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.secret_masking import redact_passwords
-from labkit.clusters import node_log, sql
+from labkit.clusters import sql
+from labkit.clusters.logs import node_log
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import becomes_true_within
 

@@ -11,7 +11,8 @@ from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
 from labkit._internal.sync_replication_setting import ASYNC, REMOTE_LEVELS, SyncReplicationSetting
-from labkit.clusters import node_log, server_log, sql
+from labkit.clusters import sql
+from labkit.clusters.logs import node_log, server_log
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.replication import disconnection, topology
 from labkit.clusters.waiting import wait_until

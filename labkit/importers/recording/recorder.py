@@ -12,9 +12,10 @@ from labkit._internal import interrupts, text_decoding
 from labkit._internal.names import API
 from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import log as logger
-from labkit.clusters import config_snapshot, operation_events
+from labkit.clusters import operation_events
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.queries import connection_reuse
+from labkit.clusters.settings import config_snapshot
 from labkit.errors import BadInput, LabkitError, RunError
 from labkit.importers.recording import request_log
 from labkit.importers.request_logs.parsed_log import sanitize_name

@@ -10,8 +10,9 @@ from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
 from labkit._internal.statement_log.calls import LoggedCall, assemble_logged_calls
 from labkit._internal.statement_log.entries import parse_entries
-from labkit.clusters import node_log, server_log, sql
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.logs import node_log, server_log
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.records import StackRecords

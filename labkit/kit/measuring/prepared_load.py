@@ -9,11 +9,11 @@ from concurrent.futures import Executor
 
 from labkit._internal import interrupts
 from labkit._internal.progress import Progress, log, print_notice, show_step_in_notebook
-from labkit.clusters import config_snapshot
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.clusters.queries import slow_logins
+from labkit.clusters.settings import config_snapshot
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.capacity_checks import resolve_nodes_per_arm
 from labkit.kit.measuring.concurrent_loads import ConcurrentLoadTracker

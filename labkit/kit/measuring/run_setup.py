@@ -25,8 +25,9 @@ from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import host_info, node_log, private_folders, providers, reservation, resource_limits
+from labkit.clusters import host_info, private_folders, providers, reservation, resource_limits
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.logs import node_log
 from labkit.clusters.providers.embedded.cluster_template import TemplateCloner
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED

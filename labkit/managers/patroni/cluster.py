@@ -19,12 +19,12 @@ from labkit._internal.sync_replication_setting import StandbySelectionMode, Sync
 from labkit.clusters import sql
 from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.logs.server_log import parse_log_entries
 from labkit.clusters.node import query_role_or_none
 from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
 from labkit.clusters.relays import port_owner
 from labkit.clusters.relays.control import Relays
 from labkit.clusters.replication import sync_replication
-from labkit.clusters.server_log import parse_log_entries
 from labkit.clusters.system import server_account
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.system.local_ports import HOST

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.config_snapshot import read_configurations
+from labkit.clusters.settings.config_snapshot import read_configurations
 from labkit.clusters.waiting import wait_until
 from labkit.results.schema import NonDefaultSetting
 

@@ -11,7 +11,8 @@ from labkit import frames
 from labkit.analysis.charts.over_time import over_time
 from labkit.analysis.frames import node_outages
 from labkit.cli.clusters import _format_cluster_status, _read_status_to_print, read_cluster_status
-from labkit.clusters import node_log, sql
+from labkit.clusters import sql
+from labkit.clusters.logs import node_log
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined
 

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from fixtures.clusters import lose_disk, restart
 
-from labkit.clusters import server_log, sql
+from labkit.clusters import sql
+from labkit.clusters.logs import server_log
 from labkit.clusters.waiting import wait_until
 from labkit.failover import FailoverSteps, Refused, entry_points, log_completeness, offline_state
 from labkit.managers.builtin import watcher_log

@@ -14,7 +14,7 @@ from bs4 import BeautifulSoup
 
 import labkit
 from labkit.analysis.frames.observed_facts import list_run_facts
-from labkit.clusters.node_log import read_raw_tail
+from labkit.clusters.logs.node_log import read_raw_tail
 from labkit.clusters.system.local_ports import find_free_ports
 from labkit.clusters.waiting import wait_until
 from labkit.kit.backend.failed_requests import find_overload

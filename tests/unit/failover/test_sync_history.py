@@ -2,7 +2,7 @@
 
 import pytest
 
-from labkit.clusters.server_log import convert_to_utc, describe_unreadable_logging, parse_timestamp
+from labkit.clusters.logs.server_log import convert_to_utc, describe_unreadable_logging, parse_timestamp
 from labkit.failover.offline_state import parse_sync_history
 
 START = "starting PostgreSQL 18.1"

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from labkit.clusters import node_log
+from labkit.clusters.logs import node_log
 from labkit.clusters.providers.docker import stats
 from labkit.clusters.providers.docker.container import ContainerControl
 from labkit.clusters.waiting import wait_until

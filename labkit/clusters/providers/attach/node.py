@@ -14,7 +14,7 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import KillScope, SignalTiming, StopMode
 from labkit.clusters.node import Node, User
-from labkit.clusters.reconfiguration import SettingValue
+from labkit.clusters.settings.reconfiguration import SettingValue
 from labkit.errors import ClusterError
 
 _KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3}

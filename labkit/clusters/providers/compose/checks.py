@@ -14,7 +14,8 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.error_text import format_remedies
 from labkit._internal.progress import log_notice
-from labkit.clusters import node_log, server_log, sql
+from labkit.clusters import sql
+from labkit.clusters.logs import node_log, server_log
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import entrypoints, managers, replication, replication_access, servers
 from labkit.clusters.providers.compose.containers import WITHOUT_RM

@@ -9,11 +9,12 @@ from typing import Any
 
 from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import reconfiguration, sql
+from labkit.clusters import sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import checks, entrypoints, managers, primaries, records, replication, servers
 from labkit.clusters.providers.compose.node import ComposeNode
 from labkit.clusters.providers.compose.project import list_host_names
+from labkit.clusters.settings import reconfiguration
 from labkit.errors import BadInput, ClusterError, Declined
 
 _MANAGED_SETTINGS: Mapping[str, managers.Task] = {

@@ -13,7 +13,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
-from labkit.clusters import reconfiguration, sql
+from labkit.clusters import sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers import config_files, startup_checks
 from labkit.clusters.providers.embedded.server import (
@@ -24,6 +24,7 @@ from labkit.clusters.providers.embedded.server import (
 )
 from labkit.clusters.replication import topology
 from labkit.clusters.replication.replication_password import explain_password_on_timeout
+from labkit.clusters.settings import reconfiguration
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 

@@ -21,7 +21,6 @@ from labkit._internal import files, interrupts, paths
 from labkit._internal.number_formatting import join_with_and
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import reconfiguration
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import creation, fallback_data, state, stored_locations
@@ -29,6 +28,7 @@ from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.server import STOP_DEADLINE_S, get_embedded_server
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
 from labkit.clusters.providers.interface import ClusterSpec, ClusterWasMoved
+from labkit.clusters.settings import reconfiguration
 from labkit.clusters.system import (
     background_agents,
     binaries,

@@ -19,8 +19,9 @@ import psycopg
 from labkit._internal.number_formatting import join_with_and
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import list_standby_names
-from labkit.clusters import node_log, sql
+from labkit.clusters import sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
+from labkit.clusters.logs import node_log
 from labkit.clusters.operation_events import announce_operation
 from labkit.clusters.replication import replay_blockers
 from labkit.clusters.system import conf_files

@@ -1,0 +1,1 @@
+"""Reading and parsing a server's log."""

@@ -1,0 +1,1 @@
+"""Changing a server's settings, and recording them for a run."""
