@@ -20,7 +20,7 @@ from typing import Any
 import click
 from matplotlib.figure import Figure
 
-from labkit.clusters import host_info
+from labkit.clusters.system import host_info
 
 Measurement = dict[str, float]
 """One client's result in one round. It has at least requests, seconds and cpu_s."""

@@ -15,8 +15,9 @@ from types import FrameType
 
 import click
 
-from labkit.clusters import host_info, providers
+from labkit.clusters import providers
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.system import host_info
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load

@@ -20,9 +20,8 @@ from labkit._internal import distribution, paths
 from labkit._internal.number_formatting import GIB, format_gib, format_quantity
 from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
-from labkit.clusters import private_folders, resource_limits
 from labkit.clusters.providers import startup_checks
-from labkit.clusters.system import binaries, local_ports, machine, server_account
+from labkit.clusters.system import binaries, local_ports, machine, private_folders, resource_limits, server_account
 from labkit.clusters.system.fallback_folders import FALLBACK_ROOT
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.loadgen.routing.balancers import balancer

@@ -23,7 +23,7 @@ from labkit._internal.remedies import Remedy
 from labkit.analysis.summaries.line_wrapping import TERMINAL_WIDTH, truncate
 from labkit.cli import error_text, sample_rows, short_run_names
 from labkit.cli.options import as_json_option, make_older_than_option, print_result
-from labkit.clusters import private_folders
+from labkit.clusters.system import private_folders
 from labkit.results import cleanup, layout, run_names
 
 _SHORT_EXPERIMENT_WIDTH = 17  # experiment names are cut to this width if the table is too wide

@@ -32,10 +32,11 @@ from typing import Literal
 from labkit._internal import files, interrupts, paths
 from labkit._internal.progress import print_notice, print_to_stderr
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import private_folders, providers
+from labkit.clusters import providers
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.interface import ClusterWasMoved
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
+from labkit.clusters.system import private_folders
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 

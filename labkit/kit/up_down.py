@@ -11,7 +11,7 @@ from labkit import managers
 from labkit._internal import names, paths
 from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import private_folders, providers
+from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import state
@@ -29,7 +29,7 @@ from labkit.clusters.reservation import (
     reserve_cluster,
     was_started_by_user,
 )
-from labkit.clusters.system import background_agents, local_ports
+from labkit.clusters.system import background_agents, local_ports, private_folders
 from labkit.errors import BadInput, ClusterError, Declined
 from labkit.managers import manager_record as record
 from labkit.managers.managed_cluster import ManagedClusterSpec

@@ -16,8 +16,8 @@ from labkit.analysis.summaries.caveats import SHARED_CPU_TAG
 from labkit.analysis.summaries.html import render_inline_code
 from labkit.analysis.summaries.run_conditions import describe_limits, describe_virtual_machine
 from labkit.analysis.summaries.run_warnings import SharedWarning, group_warnings, make_condition_key
-from labkit.clusters import host_info
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.system import host_info
 from labkit.kit.measuring.container_limits import read_container_limits
 from labkit.labs.provenance import kernel_page
 from labkit.results.schema.answer import PAUSED_REPLAY_TAG, STALE_REPLICA_TAG

@@ -11,7 +11,7 @@ from functools import cache
 from pathlib import Path
 
 from labkit._internal import paths, progress
-from labkit.clusters import private_folders
+from labkit.clusters.system import private_folders
 from labkit.clusters.system.worker_pool import WorkerPool
 from labkit.course.site.run_collection import describe_run_error
 from labkit.results.layout import RECORD

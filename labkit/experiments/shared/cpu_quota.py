@@ -8,12 +8,11 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 
 from labkit._internal import names
-from labkit.clusters import resource_limits
 from labkit.clusters.capabilities import CpuLimitable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.cpu_limits import get_cpu_limit, keep_cpu_limits
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS, ProviderName
-from labkit.clusters.system import machine, procfs
+from labkit.clusters.system import machine, procfs, resource_limits
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
 

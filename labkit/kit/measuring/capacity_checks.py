@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 
 from labkit._internal.names import shorten_arm_name
 from labkit._internal.number_formatting import MIB
-from labkit.clusters import resource_limits
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
 from labkit.clusters.queries.connection_reuse import reuse_connections
+from labkit.clusters.system import resource_limits
 from labkit.errors import BadInput
 from labkit.kit.parameters.load_parameters import (
     OBSERVER_CONNECTIONS,

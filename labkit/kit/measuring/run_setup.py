@@ -25,7 +25,7 @@ from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import host_info, private_folders, providers, reservation, resource_limits
+from labkit.clusters import providers, reservation
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.logs import node_log
 from labkit.clusters.providers.embedded.cluster_template import TemplateCloner
@@ -33,6 +33,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.queries import connection_reuse, slow_logins
 from labkit.clusters.replication import subscriptions, sync_replication, topology
+from labkit.clusters.system import host_info, private_folders, resource_limits
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
 from labkit.kit import up_down
 from labkit.kit.measuring import cluster_for_run, notebook_runs, running_demos

@@ -5,8 +5,7 @@ from __future__ import annotations
 import math
 
 from labkit._internal.number_formatting import MIB
-from labkit.clusters import resource_limits
-from labkit.clusters.system import machine
+from labkit.clusters.system import machine, resource_limits
 
 _CORES_PER_GENERATOR = 4  # With get-user, one generator keeps about 3.3 cores of PostgreSQL busy.
 _MEMORY_PER_GENERATOR = 256 * MIB  # A container can have many cores and little memory.

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 import labkit
-from labkit.clusters import resource_limits
+from labkit.clusters.system import resource_limits
 from labkit.clusters.waiting import wait_until
 from labkit.kit.arguments import validate_load_test
 from labkit.loadgen.generator import generator_pool

@@ -14,7 +14,7 @@ from fixtures.command_line import LABKIT, invoke
 
 from labkit._internal import paths
 from labkit.cli import exercises
-from labkit.clusters import private_folders, resource_limits
+from labkit.clusters.system import private_folders, resource_limits
 from labkit.results.store import open_run
 
 SUDO = """#!/bin/sh

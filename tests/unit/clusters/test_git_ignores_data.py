@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from labkit._internal import paths
-from labkit.clusters.private_folders import create_private_folder
+from labkit.clusters.system.private_folders import create_private_folder
 
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="needs git")
 

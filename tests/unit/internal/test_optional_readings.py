@@ -8,7 +8,7 @@ from fixtures.failed_readings import fail, pop_unexpected_tracebacks
 
 from labkit._internal.optional_readings import OptionalReading
 from labkit.cli import doctor
-from labkit.clusters import host_info
+from labkit.clusters.system import host_info
 from labkit.kit.parameters.generator_count import count_generators_for_machine
 
 
@@ -30,7 +30,7 @@ def test_an_interrupt_passes(interrupt):
 def test_unknown_memory_does_not_limit_the_generators(monkeypatch):
     monkeypatch.setattr(psutil, "virtual_memory", fail)
     monkeypatch.setattr(os, "sysconf", fail)
-    monkeypatch.setattr("labkit.clusters.resource_limits._iter_cgroup_folders", fail)
+    monkeypatch.setattr("labkit.clusters.system.resource_limits._iter_cgroup_folders", fail)
     monkeypatch.setattr("labkit.clusters.system.machine.count_usable_cores", lambda: 16)
     assert host_info.describe_host().memory_bytes == 0
     assert count_generators_for_machine() == 4

@@ -8,7 +8,7 @@ import os
 import pytest
 
 import labkit
-from labkit.clusters import resource_limits
+from labkit.clusters.system import resource_limits
 from labkit.kit.arguments import HttpLoadTestOptions, LoadTestOptions
 from labkit.labs.lab_parameters import ReadReplicasLab
 

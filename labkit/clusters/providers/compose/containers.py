@@ -12,7 +12,6 @@ from typing import Self
 from labkit._internal import files
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
-from labkit.clusters import private_folders
 from labkit.clusters.capabilities import KillScope, SignalTiming, StopMode
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import announce_operation, mark_effect
@@ -22,6 +21,7 @@ from labkit.clusters.providers.compose.servers import Server
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.container import ContainerControl
 from labkit.clusters.providers.provider_metadata import COMPOSE
+from labkit.clusters.system import private_folders
 from labkit.errors import ClusterError, Declined
 
 WITHOUT_RM = "save any data that is not in a named volume or a mounted folder, and run it without --rm"

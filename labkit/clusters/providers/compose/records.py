@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any
 
 from labkit._internal import files
-from labkit.clusters import private_folders
 from labkit.clusters.providers.compose import servers
 from labkit.clusters.providers.compose.data_directory import AUTO_CONF, ServerControlWithFiles
 from labkit.clusters.providers.compose.project import find_path_on_host
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.provider_metadata import COMPOSE
+from labkit.clusters.system import private_folders
 from labkit.errors import ClusterError, Declined
 
 UNFINISHED_UNDO = "an undo of the failover is unfinished; `undo_failover(discard_writes=True)` completes it"

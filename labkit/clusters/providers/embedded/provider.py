@@ -17,7 +17,7 @@ from labkit._internal.files import suppress_disk_full, write_atomically
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log, print_notice
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import private_folders, sql
+from labkit.clusters import sql
 from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node
@@ -41,6 +41,7 @@ from labkit.clusters.system import (
     background_agents,
     binaries,
     local_ports,
+    private_folders,
     processes,
     server_account,
     server_account_files,

@@ -11,8 +11,7 @@ import psycopg
 
 from labkit._internal import distribution, paths
 from labkit._internal.optional_readings import OptionalReading
-from labkit.clusters import resource_limits
-from labkit.clusters.system import external_commands, machine
+from labkit.clusters.system import external_commands, machine, resource_limits
 from labkit.results.sanitize import anonymize_paths as anonymize_paths
 from labkit.results.schema import GitCheckout, Host, UpdatableRunFields
 
