@@ -14,7 +14,7 @@ import psutil
 
 import labkit
 from benchmarks.kit import CONNECTIONS, VUS
-from labkit.analysis.charts.wait_events import render_wait_events
+from labkit.analysis.html_charts.wait_events import render_wait_events
 from labkit.analysis.statistics import intervals
 from labkit.kit.measuring.metrics_sampling import sample_all_metrics
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds

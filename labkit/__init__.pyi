@@ -4,11 +4,11 @@ from . import frames as frames
 from . import plots as plots
 from . import tables as tables
 from ._internal.distribution import __version__ as __version__
-from .analysis.charts.arm_charts import changes_chart as changes_chart
-from .analysis.charts.arm_charts import throughput_chart as throughput_chart
-from .analysis.charts.over_time import over_time as over_time
 from .analysis.failover_playback import replay as replay
 from .analysis.frames import reference as reference
+from .analysis.html_charts.arm_charts import changes_chart as changes_chart
+from .analysis.html_charts.arm_charts import throughput_chart as throughput_chart
+from .analysis.html_charts.over_time import over_time as over_time
 from .analysis.report import sentences as sentences
 from .analysis.report.run_report import report as report
 from .analysis.run_answers import verdicts as verdicts

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import cast, get_args
 
 from labkit._internal.names import FailIf
-from labkit.analysis.charts import Chart
 from labkit.analysis.formatting import SentenceList
 from labkit.analysis.frames.host_cpu import name_other_programs_in
 from labkit.analysis.frames.per_run_cache import cache_per_run
+from labkit.analysis.html_charts import Chart
 from labkit.analysis.report import run_summary
 from labkit.analysis.run_kinds import get_run_kind
 from labkit.analysis.summaries import plain_text

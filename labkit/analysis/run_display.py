@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from labkit._internal.notice_records import FIGURES_MIME
-from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
+from labkit.analysis.html_charts.markup import tag
+from labkit.analysis.html_charts.notebook_output import CellOutput, build_html_output, display_outputs
 from labkit.analysis.notebook_figures import build_run_metadata
 from labkit.analysis.run_answers import build_answer, build_answer_chart
 from labkit.analysis.summaries import html, plain_text

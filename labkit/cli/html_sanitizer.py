@@ -10,7 +10,7 @@ import re
 
 import nh3
 
-from labkit.analysis.charts.markup import read_style_sheet, strip_style_sheet
+from labkit.analysis.html_charts.markup import read_style_sheet, strip_style_sheet
 
 _TAGS = {
     *("a", "b", "blockquote", "br", "code", "del", "details", "div", "em", "figcaption", "figure", "hr", "i", "img"),

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from labkit.analysis import run_answers
-from labkit.analysis.charts.notebook_output import display_outputs
+from labkit.analysis.html_charts.notebook_output import display_outputs
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.kit.measuring import notebook_runs

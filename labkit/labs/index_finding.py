@@ -17,9 +17,9 @@ from labkit._internal.number_formatting import (
     join_with_and,
 )
 from labkit.analysis import frames
-from labkit.analysis.charts.notebook_output import CellOutput
 from labkit.analysis.frames.observed_facts import describe_max_connections, find_refused_connections, list_run_facts
 from labkit.analysis.frames.utilisation_and_validity import validity_problems
+from labkit.analysis.html_charts.notebook_output import CellOutput
 from labkit.analysis.summaries.run_warnings import group_warnings
 from labkit.errors import BadInput
 from labkit.kit.backend.failed_requests import compute_failed_share, has_wrong_requests

@@ -9,8 +9,8 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal import progress
-from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
-from labkit.analysis.charts.notebook_output import display_outputs
+from labkit.analysis.html_charts.cpu_shares import build_cpu_shares_chart
+from labkit.analysis.html_charts.notebook_output import display_outputs
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS

@@ -9,8 +9,8 @@ from markupsafe import Markup
 
 from labkit._internal import distribution
 from labkit._internal.number_formatting import format_gib, format_quantity, join_with_and
-from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
+from labkit.analysis.html_charts.markup import tag
+from labkit.analysis.html_charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS
 from labkit.analysis.summaries.caveats import SHARED_CPU_TAG
 from labkit.analysis.summaries.html import render_inline_code

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from labkit._internal.number_formatting import format_quantity, join_with_and
-from labkit.analysis.charts.notebook_output import CellOutput
+from labkit.analysis.html_charts.notebook_output import CellOutput
 from labkit.kit.row_audit import RowAudit
 from labkit.labs import kill_finding, lab_report, quorum_cost
 from labkit.labs.control_experiment import ControlExperiment

@@ -16,13 +16,13 @@ from labkit._internal.number_formatting import (
     format_relative_change,
     join_with_and,
 )
-from labkit.analysis.charts import Bar, BarChart, Chart
-from labkit.analysis.charts.markup import TONES, SideBySideCharts, Tone
 from labkit.analysis.frames import compared_loads, disturbed_blocks, metric_series
 from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, list_load_usages
 from labkit.analysis.frames.saturation_rules import Saturation, find_saturations
 from labkit.analysis.frames.search_hit_ratio import get_hit_ratio
+from labkit.analysis.html_charts import Bar, BarChart, Chart
+from labkit.analysis.html_charts.markup import TONES, SideBySideCharts, Tone
 from labkit.analysis.metric_definitions import NOTABLE_DISK_MIB_PER_S
 from labkit.analysis.report.side_by_side_table import format_usage
 from labkit.analysis.summaries import read_sentences

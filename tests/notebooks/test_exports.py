@@ -16,8 +16,8 @@ from matplotlib.image import imread
 from nbconvert import HTMLExporter
 
 from labkit._internal import paths
-from labkit.analysis.charts import Bar, BarChart
-from labkit.analysis.charts.markup import COLOURS
+from labkit.analysis.html_charts import Bar, BarChart
+from labkit.analysis.html_charts.markup import COLOURS
 from labkit.course import outline
 from labkit.experiments import catalogue
 from labkit.results.store import RUN_MIME, RunStore

@@ -23,11 +23,11 @@ from labkit.analysis.animation import (
     render_replay_html,
     to_plain_text,
 )
-from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
 from labkit.analysis.failover_playback import narration, run_reader
 from labkit.analysis.failover_playback.failover_record import NS_PER_MS, NS_PER_SECOND, FailoverRecord
 from labkit.analysis.failover_playback.loss_bounds import LossEstimator
 from labkit.analysis.failover_playback.server_views import ServerViewBuilder
+from labkit.analysis.html_charts.notebook_output import CellOutput, build_html_output, display_outputs
 from labkit.errors import BadInput
 from labkit.results.schema import Block, BuiltinFailoverBlock, FailoverBlockBase, ManagedFailoverBlock
 from labkit.results.store import Run, open_run

@@ -14,13 +14,13 @@ from labkit._internal.number_formatting import (
     format_relative_change,
 )
 from labkit.analysis import frames
-from labkit.analysis.charts import ChangeChart, Chart
 from labkit.analysis.formatting import arm_label, capitalize_first, format_arm_with_article, format_row_interval
 from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.frames.request_stats import is_api_load
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.utilisation_and_validity import omit_response_body
+from labkit.analysis.html_charts import ChangeChart, Chart
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import caveats, latency_changes, measures, paired_changes, read_load_summary
 from labkit.results.schema import SQLSTATE_DROPPED, ArmComparison

@@ -18,13 +18,18 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
 from labkit._internal.number_formatting import finite_or_none, format_number, format_relative_change
-from labkit.analysis.charts.bars import Bar, BarChart, Segment
-from labkit.analysis.charts.change_chart import ChangeChart, choose_row_colour, format_change_tick, get_metric_title
-from labkit.analysis.charts.markup import COLOURS
-from labkit.analysis.charts.notebook_output import CellOutput
-from labkit.analysis.charts.scales import format_tick
-from labkit.analysis.charts.xy_plot import Annotation, Plot, Series, stack_labels
 from labkit.analysis.formatting import format_row_interval
+from labkit.analysis.html_charts.bars import Bar, BarChart, Segment
+from labkit.analysis.html_charts.change_chart import (
+    ChangeChart,
+    choose_row_colour,
+    format_change_tick,
+    get_metric_title,
+)
+from labkit.analysis.html_charts.markup import COLOURS
+from labkit.analysis.html_charts.notebook_output import CellOutput
+from labkit.analysis.html_charts.scales import format_tick
+from labkit.analysis.html_charts.xy_plot import Annotation, Plot, Series, stack_labels
 from labkit.analysis.plots.style import style_context
 
 Drawable = BarChart | ChangeChart | Plot

@@ -8,9 +8,9 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
-from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.load_groups import RunsByTitle
+from labkit.analysis.html_charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.plots.over_time import create_pyplot_figure
 from labkit.analysis.plots.style import (
     FigureSize,

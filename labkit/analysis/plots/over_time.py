@@ -17,11 +17,6 @@ from matplotlib.ticker import EngFormatter
 
 from labkit._internal.names import INLINE_SCRIPT_NAME
 from labkit.analysis import frames
-from labkit.analysis.charts.fault_labels import MAX_LABELS, build_fault_marks, limit_labels
-from labkit.analysis.charts.markup import COLOURS
-from labkit.analysis.charts.over_time import downsample
-from labkit.analysis.charts.wait_events import assign_event_tones
-from labkit.analysis.charts.xy_plot import Annotation
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label
 from labkit.analysis.frames import (
     containers,
@@ -39,6 +34,11 @@ from labkit.analysis.frames.compared_loads import open_titled_runs
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.resource_samples import list_nodes_with_overcounted_writes
 from labkit.analysis.frames.row_helpers import filter_rows
+from labkit.analysis.html_charts.fault_labels import MAX_LABELS, build_fault_marks, limit_labels
+from labkit.analysis.html_charts.markup import COLOURS
+from labkit.analysis.html_charts.over_time import downsample
+from labkit.analysis.html_charts.wait_events import assign_event_tones
+from labkit.analysis.html_charts.xy_plot import Annotation
 from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
 from labkit.analysis.plots.legends import DRAWN_TEXTS, LegendEntries, add_row_legend, label_y_axis, set_default_label
 from labkit.analysis.plots.overlay import extend_view, list_twins, read_colour

@@ -10,8 +10,8 @@ from urllib.parse import quote
 import pandas as pd
 
 from labkit.analysis import export, frames
-from labkit.analysis.charts.over_time import has_request_time_series
 from labkit.analysis.frames.node_time_series import per_second
+from labkit.analysis.html_charts.over_time import has_request_time_series
 from labkit.analysis.statistics import compare
 from labkit.results.schema import Summary
 from labkit.results.store import Run

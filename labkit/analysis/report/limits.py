@@ -5,10 +5,10 @@ from __future__ import annotations
 from markupsafe import Markup
 
 from labkit._internal.names import LOAD_TEST
-from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart, label_load
-from labkit.analysis.charts.markup import tag
 from labkit.analysis.frames.load_usage import list_load_usages
 from labkit.analysis.frames.saturation_rules import find_saturation
+from labkit.analysis.html_charts.cpu_shares import build_cpu_shares_chart, label_load
+from labkit.analysis.html_charts.markup import tag
 from labkit.analysis.summaries.html import add_no_break_spaces
 from labkit.results.schema.events import UserOperation
 from labkit.results.store import Run

@@ -12,10 +12,10 @@ from pathlib import Path
 from markupsafe import Markup
 
 from labkit.analysis import animation
-from labkit.analysis.charts import Chart, read_style_sheet
-from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.panels import TABS_OPENING_TAG
 from labkit.analysis.failover_playback import Replay
+from labkit.analysis.html_charts import Chart, read_style_sheet
+from labkit.analysis.html_charts.markup import tag
+from labkit.analysis.html_charts.panels import TABS_OPENING_TAG
 from labkit.analysis.report.csv_downloads import CsvDownload
 from labkit.analysis.report.notebook_json import Document
 from labkit.analysis.report.sections import INTRODUCTION_HEADING, REPLAY_HTML_PREFIX, Section, render_sections

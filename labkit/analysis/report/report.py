@@ -9,10 +9,10 @@ from pathlib import Path
 
 from labkit._internal import files
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.charts import Chart
-from labkit.analysis.charts.over_time import build_overview_chart, has_request_time_series, over_time
-from labkit.analysis.charts.wait_events import render_wait_events
 from labkit.analysis.failover_playback import Replay, replay
+from labkit.analysis.html_charts import Chart
+from labkit.analysis.html_charts.over_time import build_overview_chart, has_request_time_series, over_time
+from labkit.analysis.html_charts.wait_events import render_wait_events
 from labkit.analysis.report import csv_downloads, page
 from labkit.analysis.report.limits import render_limits
 from labkit.analysis.report.notebook_json import ExecutedNotebook as ExecutedNotebook

@@ -6,9 +6,9 @@ from typing import Any, Protocol, runtime_checkable
 
 import pandas as pd
 
-from labkit.analysis.charts import Chart
 from labkit.analysis.frames import disturbed_blocks, node_outages, search_hit_ratio, suspensions, unaccounted
 from labkit.analysis.frames.saturation_rules import describe_saturated_container
+from labkit.analysis.html_charts import Chart
 from labkit.analysis.summaries import audit_summary, caveats, paired_changes, plain_text, run_conditions
 from labkit.analysis.summaries.missing_metrics import warn_about_missing_metrics
 from labkit.analysis.summaries.stale_replicas import warn_about_stale_replicas

@@ -12,8 +12,8 @@ from markupsafe import Markup
 
 from labkit._internal import paths
 from labkit.analysis import animation
-from labkit.analysis.charts.markup import strip_style_sheet, tag
 from labkit.analysis.formatting import OMITTED_CSS_CLASS
+from labkit.analysis.html_charts.markup import strip_style_sheet, tag
 from labkit.analysis.report import html_embedding
 from labkit.analysis.report.notebook_json import Document, get_cell_tags, join_lines
 from labkit.results.store import RUN_MIME

@@ -9,7 +9,7 @@ import pandas as pd
 from markupsafe import Markup
 
 from labkit._internal.full_text_frame import FullTextFrame
-from labkit.analysis.charts.markup import tag
+from labkit.analysis.html_charts.markup import tag
 from labkit.analysis.report.markdown_text import escape_markdown
 from labkit.analysis.summaries.html import render_inline_code
 

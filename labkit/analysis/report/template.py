@@ -21,7 +21,7 @@ import pandas as pd
 
 from labkit._internal import progress
 from labkit._internal.remedies import make_text_remedy
-from labkit.analysis.charts import Chart
+from labkit.analysis.html_charts import Chart
 from labkit.analysis.report import notebook_json
 from labkit.analysis.report.notebook_json import ExecutedNotebook
 from labkit.errors import LabkitError, RunError

@@ -21,9 +21,9 @@ from labkit._internal.number_formatting import (
     format_quantity,
     format_two_significant_digits,
 )
-from labkit.analysis.charts import Bar, BarChart, Chart, Tone
-from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
+from labkit.analysis.html_charts import Bar, BarChart, Chart, Tone
+from labkit.analysis.html_charts.markup import tag
+from labkit.analysis.html_charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.statistics import intervals
 from labkit.results.schema.events import CONTROL_ROWS, MIN_EXPLAIN_EXECUTIONS, StatementExplained, StatementTimings
 

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 from markupsafe import Markup
 
-from labkit.analysis.charts import Chart, with_style_sheet
-from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.formatting import describe_validity_problems
+from labkit.analysis.html_charts import Chart, with_style_sheet
+from labkit.analysis.html_charts.markup import tag
+from labkit.analysis.html_charts.notebook_output import CellOutput, build_html_output
 from labkit.results.schema.answer import Answer, FollowUp, list_setup_lines
 
 _LONG_HEADING_CHARS = 160  # a longer heading gets a smaller font

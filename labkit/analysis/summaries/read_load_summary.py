@@ -12,12 +12,12 @@ from labkit._internal.number_formatting import (
     format_relative_change,
 )
 from labkit.analysis import frames
-from labkit.analysis.charts import Bar, BarChart, Chart
 from labkit.analysis.formatting import capitalize_first, format_arm_with_article
 from labkit.analysis.frames import node_outages
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm, list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.saturation_rules import Saturation, find_saturations
+from labkit.analysis.html_charts import Bar, BarChart, Chart
 from labkit.analysis.report.tables import original_differences
 from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, UNKNOWN, bottleneck
 from labkit.analysis.statistics.intervals import MIN_ROUNDS

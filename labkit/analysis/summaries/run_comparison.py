@@ -13,11 +13,11 @@ from labkit._internal.number_formatting import (
     format_quantity,
 )
 from labkit.analysis import frames
-from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, SideBySideCharts
 from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.host_cpu import name_other_programs_in, summarize_cpu_interference
 from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.html_charts import Bar, BarChart, ChangeChart, Chart, SideBySideCharts
 from labkit.analysis.statistics import compare, server_differences
 from labkit.analysis.statistics.compare import MIN_SAMPLES_FOR_INTERVAL, RunGroup
 from labkit.analysis.statistics.load_conditions import describe_conditions

@@ -13,7 +13,7 @@ from typing import ClassVar, Protocol
 
 from labkit._internal import exit_hooks, interrupts
 from labkit._internal.progress import is_interactive_notebook
-from labkit.analysis.charts import Chart
+from labkit.analysis.html_charts import Chart
 from labkit.errors import LabkitError
 from labkit.kit.measuring import running_demos
 

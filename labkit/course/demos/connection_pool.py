@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from labkit._internal.number_formatting import format_duration
-from labkit.analysis.charts import Bar, BarChart, Chart, Segment
+from labkit.analysis.html_charts import Bar, BarChart, Chart, Segment
 from labkit.course.demos.base import Demo, DemoButton
 from labkit.course.demos.read_load import open_demo_read_loads
 from labkit.kit.temporary.factory import cluster

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 
 from labkit._internal.number_formatting import format_duration
-from labkit.analysis.charts import Bar, BarChart, SideBySideCharts
+from labkit.analysis.html_charts import Bar, BarChart, SideBySideCharts
 from labkit.course.demos.base import Demo, DemoButton, DemoView
 from labkit.course.demos.read_load import open_demo_read_loads
 from labkit.kit.temporary.factory import cluster

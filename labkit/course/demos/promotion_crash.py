@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from labkit.analysis.charts import Chart
-from labkit.analysis.charts.markup import tag
+from labkit.analysis.html_charts import Chart
+from labkit.analysis.html_charts.markup import tag
 from labkit.course.demos.base import Demo, DemoButton, DemoView
 from labkit.experiments.promotion_crash.runner import (
     PromotionResult,

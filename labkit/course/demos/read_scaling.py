@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from labkit.analysis.charts import Chart, StackedCharts
-from labkit.analysis.charts.markup import render_titled_figure, tag
+from labkit.analysis.html_charts import Chart, StackedCharts
+from labkit.analysis.html_charts.markup import render_titled_figure, tag
 from labkit.analysis.summaries.explain_diagnosis import TimingDiagnosis, list_scan_types
 from labkit.course.demos.base import Demo, DemoButton, DemoView
 from labkit.kit.explain_statements import explain

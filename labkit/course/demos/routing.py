@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Literal
 
 from labkit._internal import names
-from labkit.analysis.charts import Annotation, Axis, Plot, Series, SideBySideCharts
+from labkit.analysis.html_charts import Annotation, Axis, Plot, Series, SideBySideCharts
 from labkit.course.demos.base import Demo, DemoButton, DemoView
 from labkit.course.demos.read_load import open_demo_read_loads
 from labkit.experiments.routing.load_targets import HealthCheckedNodes, route_to_replicas_via_libpq

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import ipywidgets
 
-from labkit.analysis.charts.markup import tag, with_style_sheet
+from labkit.analysis.html_charts.markup import tag, with_style_sheet
 from labkit.course.demos.base import Demo, DemoRunner, DemoView
 
 _STYLE = """

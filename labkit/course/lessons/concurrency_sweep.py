@@ -8,9 +8,9 @@ import pandas as pd
 
 from labkit._internal.names import PRIMARY_ONLY
 from labkit._internal.number_formatting import format_duration, format_number, format_percent, format_quantity
-from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySideCharts
-from labkit.analysis.charts.markup import assign_arm_colours
 from labkit.analysis.formatting import arm_label
+from labkit.analysis.html_charts import Annotation, Axis, Chart, Plot, Series, SideBySideCharts
+from labkit.analysis.html_charts.markup import assign_arm_colours
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.concurrency_sweep import findings
 from labkit.experiments.concurrency_sweep.summary import PLATEAU_SHARE

@@ -12,10 +12,10 @@ from labkit._internal.number_formatting import (
     format_two_significant_digits,
 )
 from labkit.analysis import frames
-from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, StackedCharts
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.host_cpu import name_other_programs, pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.html_charts import Bar, BarChart, ChangeChart, Chart, StackedCharts
 from labkit.analysis.summaries import paired_changes
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, is_too_wide_to_grade
 from labkit.results.schema.answer import KeyFigure

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 
 from labkit._internal.number_formatting import format_duration, format_number, format_two_significant_digits
-from labkit.analysis.charts import Chart
 from labkit.analysis.formatting import format_row_interval
+from labkit.analysis.html_charts import Chart
 from labkit.analysis.summaries import paired_changes
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, is_too_wide_to_grade
 from labkit.experiments.service import mutex_cost, request_breakdown, summary

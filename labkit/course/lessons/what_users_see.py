@@ -6,8 +6,8 @@ from typing import Any
 
 from labkit._internal.names import Anomaly
 from labkit._internal.number_formatting import format_percent
-from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.html_charts import Bar, BarChart, Chart, SideBySideCharts
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.read_consistency.policy_stats import (
     compute_anomaly_rates,

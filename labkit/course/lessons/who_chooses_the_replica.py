@@ -11,9 +11,9 @@ from labkit._internal.number_formatting import (
     format_relative_change,
     format_two_significant_digits,
 )
-from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts
 from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.html_charts import Bar, BarChart, Chart, SideBySideCharts
 from labkit.course.runtime.lesson_spec import MAX_GRADED_LIMIT, Lesson, MeasuredAnswer, Question
 from labkit.experiments.routing.failure_stats import describe_failure, summarize_failure_trials
 from labkit.experiments.routing.route_costs import cost_per_route, is_balancer

@@ -10,9 +10,9 @@ from typing import Any
 from markupsafe import Markup
 
 from labkit._internal.number_formatting import format_duration, format_number
-from labkit.analysis.charts import Chart
-from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import CellOutput
+from labkit.analysis.html_charts import Chart
+from labkit.analysis.html_charts.markup import tag
+from labkit.analysis.html_charts.notebook_output import CellOutput
 from labkit.analysis.summaries.html import render_inline_code
 from labkit.course.runtime.lesson_spec import MeasuredAnswer, Question
 from labkit.course.runtime.widget_card import build_widget_container

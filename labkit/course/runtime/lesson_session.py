@@ -14,11 +14,11 @@ from typing import Any
 
 from labkit._internal import paths, progress
 from labkit.analysis import run_answers, run_display
-from labkit.analysis.charts import Chart, with_style_sheet
-from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
 from labkit.analysis.formatting import describe_validity_problems
 from labkit.analysis.frames.host_cpu import was_disturbed_by_programs
+from labkit.analysis.html_charts import Chart, with_style_sheet
+from labkit.analysis.html_charts.markup import tag
+from labkit.analysis.html_charts.notebook_output import CellOutput, build_html_output, display_outputs
 from labkit.analysis.report.template import CellExecutor, NotebookCell, read_template_cells
 from labkit.analysis.summaries.html import (
     add_no_break_spaces,

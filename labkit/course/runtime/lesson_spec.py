@@ -6,7 +6,7 @@ import importlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from labkit.analysis.charts import Chart
+from labkit.analysis.html_charts import Chart
 from labkit.course import outline
 from labkit.errors import BadInput
 from labkit.experiments import catalogue, quick_preset

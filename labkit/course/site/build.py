@@ -16,7 +16,7 @@ from pydantic import BaseModel
 from labkit._internal import files, paths, progress
 from labkit._internal.remedies import Remedy
 from labkit.analysis import run_kinds
-from labkit.analysis.charts import read_style_sheet
+from labkit.analysis.html_charts import read_style_sheet
 from labkit.course.outline import list_lesson_notebooks
 from labkit.course.site import api_reference, doc_pages, gallery, lessons, notebook_cache
 from labkit.course.site.gallery import RunCard

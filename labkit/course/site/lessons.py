@@ -15,7 +15,7 @@ import nbformat
 from nbconvert import MarkdownExporter
 from traitlets.config import Config
 
-from labkit.analysis.charts.markup import strip_style_sheet
+from labkit.analysis.html_charts.markup import strip_style_sheet
 from labkit.analysis.report import html_embedding
 from labkit.analysis.report.sections import INTERACTIVE_TAGS
 from labkit.analysis.statistics import compare

@@ -16,11 +16,11 @@ from labkit._internal.number_formatting import (
     format_percent,
     format_quantity,
 )
-from labkit.analysis.charts import Axis, Chart, Plot, Series
-from labkit.analysis.charts.markup import TONES
 from labkit.analysis.formatting import arm_label, format_arm_with_article
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.block_stats import blocks
+from labkit.analysis.html_charts import Axis, Chart, Plot, Series
+from labkit.analysis.html_charts.markup import TONES
 from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries import caveats, measures, read_load_summary
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS, describe_omitted_rows, mention_omitted_labels

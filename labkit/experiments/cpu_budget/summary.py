@@ -13,11 +13,11 @@ from labkit._internal.number_formatting import (
     format_quantity,
     format_relative_change,
 )
-from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts, StackedCharts
-from labkit.analysis.charts.change_chart import choose_row_colour
 from labkit.analysis.formatting import arm_label, capitalize_first, format_row_interval
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
+from labkit.analysis.html_charts import Bar, BarChart, Chart, SideBySideCharts, StackedCharts
+from labkit.analysis.html_charts.change_chart import choose_row_colour
 from labkit.analysis.report.tables import original_differences
 from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, UNKNOWN, bottleneck
 from labkit.analysis.summaries import caveats, paired_changes, read_load_summary

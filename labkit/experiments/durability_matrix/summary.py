@@ -13,9 +13,9 @@ from labkit._internal.number_formatting import (
     format_quantity,
     format_two_significant_digits,
 )
-from labkit.analysis.charts import Chart, GridCell, GridChart, SideBySideCharts, StackedCharts, Tone
-from labkit.analysis.charts.grid_chart import Legend
 from labkit.analysis.frames.failover_trials import is_synchronous, tabulate_durability_trials
+from labkit.analysis.html_charts import Chart, GridCell, GridChart, SideBySideCharts, StackedCharts, Tone
+from labkit.analysis.html_charts.grid_chart import Legend
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.experiments.durability_matrix import findings

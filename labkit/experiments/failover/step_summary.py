@@ -9,8 +9,8 @@ from typing import Any
 
 from labkit._internal.number_formatting import format_number
 from labkit.analysis.animation import Frame, ReplayClip, build_replay_cell_output, render_replay_html, to_plain_text
-from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
+from labkit.analysis.html_charts.markup import tag
+from labkit.analysis.html_charts.notebook_output import CellOutput, build_html_output, display_outputs
 from labkit.results import failover_steps
 from labkit.results.failover_steps import StepDefinition
 from labkit.results.schema import Event

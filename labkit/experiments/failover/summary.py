@@ -7,7 +7,7 @@ import itertools
 import numpy as np
 
 from labkit._internal.number_formatting import finite_or_none, format_duration, format_number, format_quantity
-from labkit.analysis.charts import Annotation, Axis, Chart, PhaseChart, Plot, Segment, Series, StackedCharts
+from labkit.analysis.html_charts import Annotation, Axis, Chart, PhaseChart, Plot, Segment, Series, StackedCharts
 from labkit.analysis.summaries import caveats
 from labkit.experiments.failover import findings
 from labkit.results import client_write_log

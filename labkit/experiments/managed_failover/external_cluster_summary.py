@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 
 from labkit._internal.number_formatting import format_percent, format_quantity
-from labkit.analysis.charts import Bar, BarChart, Chart, Segment
 from labkit.analysis.frames.managed_trials import tabulate_managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.html_charts import Bar, BarChart, Chart, Segment
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.experiments.managed_failover.findings import format_outage, summarize_by_manager_and_fault
 from labkit.results.checkers.outages import PAUSE_NS

@@ -20,10 +20,10 @@ from labkit._internal.number_formatting import (
     format_percent,
     format_quantity,
 )
-from labkit.analysis.charts import Bar, BarChart, Chart, Segment, SideBySideCharts
 from labkit.analysis.frames.failover_trials import is_synchronous
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, get_manager_presets, tabulate_managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.html_charts import Bar, BarChart, Chart, Segment, SideBySideCharts
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.analysis.summaries import caveats, measures
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS, mention_omitted_labels

@@ -14,11 +14,11 @@ from labkit._internal.number_formatting import (
     format_percent,
     format_quantity,
 )
-from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, Tone
 from labkit.analysis.formatting import format_arm_with_article
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.html_charts import Annotation, Axis, Chart, Plot, Series, Tone
 from labkit.analysis.summaries import caveats, measures
 from labkit.experiments.max_throughput import findings
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure

@@ -13,8 +13,8 @@ from labkit._internal.number_formatting import (
     format_quantity,
 )
 from labkit.analysis import frames
-from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySideCharts, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.html_charts import Annotation, Axis, Chart, Plot, Series, SideBySideCharts, Tone
 from labkit.analysis.statistics.intervals import binomial_upper_quantile
 from labkit.analysis.summaries import measures
 from labkit.experiments.measuring_honestly import findings

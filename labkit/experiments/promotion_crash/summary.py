@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from labkit._internal.number_formatting import UNKNOWN, format_quantity
-from labkit.analysis.charts import Chart, GridCell, GridChart, Tone
+from labkit.analysis.html_charts import Chart, GridCell, GridChart, Tone
 from labkit.experiments.promotion_crash import findings
 from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure

@@ -20,8 +20,8 @@ from labkit._internal.number_formatting import (
 )
 from labkit._internal.sync_replication_setting import ASYNC
 from labkit.analysis import frames
-from labkit.analysis.charts import Bar, BarChart, Chart, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.html_charts import Bar, BarChart, Chart, Tone
 from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries import caveats, measures, paired_changes
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits

@@ -25,10 +25,10 @@ from labkit._internal.number_formatting import (
     join_with_and,
 )
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.analysis.charts import Chart, GridCell, GridChart
 from labkit.analysis.frames.host_cpu import name_other_programs_in, summarize_cpu_interference
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
+from labkit.analysis.html_charts import Chart, GridCell, GridChart
 from labkit.analysis.summaries import measures, paired_changes
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS

@@ -10,8 +10,8 @@ import pandas as pd
 
 from labkit._internal import paths
 from labkit._internal.number_formatting import format_number, format_percent
-from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts, StackedCharts
 from labkit.analysis.frames.row_helpers import filter_rows
+from labkit.analysis.html_charts import Bar, BarChart, Chart, SideBySideCharts, StackedCharts
 from labkit.analysis.statistics import intervals
 
 RECORDED_BLOCKS_FILE = "wait_for_lsn_blocks.csv"

@@ -5,10 +5,10 @@ from __future__ import annotations
 from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE_CONNECTIONS, REPLICAS
 from labkit._internal.number_formatting import finite_or_none, format_duration
 from labkit.analysis import frames
-from labkit.analysis.charts import ChangeChart, Chart
 from labkit.analysis.formatting import arm_label, format_arm_with_article, is_plural_arm
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.html_charts import ChangeChart, Chart
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import caveats, latency_changes, paired_changes, read_load_summary, read_sentences
 from labkit.experiments.read_scaling import opening, slowdown_causes

@@ -14,9 +14,9 @@ from labkit._internal.number_formatting import (
     format_quantity,
     format_two_significant_digits,
 )
-from labkit.analysis.charts import Axis, ChangeChart, Chart, Plot, Series, Tone
 from labkit.analysis.formatting import format_row_interval
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.html_charts import Axis, ChangeChart, Chart, Plot, Series, Tone
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import caveats, paired_changes, read_load_summary
 from labkit.experiments.routing.failure_stats import (

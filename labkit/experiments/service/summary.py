@@ -12,11 +12,11 @@ from labkit._internal.number_formatting import (
     format_quantity,
     format_two_significant_digits,
 )
-from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, Segment, StackedCharts, Tone
 from labkit.analysis.formatting import arm_label, capitalize_first
 from labkit.analysis.frames import http_service
 from labkit.analysis.frames.host_cpu import name_other_programs_in, summarize_cpu_interference
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.html_charts import Bar, BarChart, ChangeChart, Chart, Segment, StackedCharts, Tone
 from labkit.analysis.summaries import caveats, paired_changes, read_load_summary
 from labkit.experiments.service import mutex_cost, pool_size, request_breakdown
 from labkit.experiments.service.findings import PRIMARY, REPLICAS, filter_service_arms, format_process_count

@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from labkit._internal.number_formatting import MIB, format_duration, format_number, format_quantity
 from labkit._internal.percentiles import percentile
-from labkit.analysis.charts import Axis, Bar, BarChart, Chart, Plot, Series, SideBySideCharts, Tone
+from labkit.analysis.html_charts import Axis, Bar, BarChart, Chart, Plot, Series, SideBySideCharts, Tone
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.experiments.streaming_replication.findings import compute_visibility_delay_ms, read_required_events
 from labkit.results.schema import Event

@@ -17,11 +17,11 @@ from labkit._internal.number_formatting import (
     format_two_significant_digits,
 )
 from labkit.analysis import frames
-from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart
 from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
 from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
+from labkit.analysis.html_charts import Bar, BarChart, ChangeChart, Chart
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries import caveats, client_bound_throughput, measures, paired_changes, read_load_summary
 from labkit.analysis.summaries.caveats import LOG_WARNING_TAG

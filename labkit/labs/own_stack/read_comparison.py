@@ -12,10 +12,10 @@ import pandas as pd
 
 from labkit._internal.number_formatting import format_number, format_quantity, join_with_and
 from labkit._internal.remedies import make_text_remedy
-from labkit.analysis.charts import Chart
 from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.compared_loads import ComparedLoad
 from labkit.analysis.frames.load_usage import list_load_usages
+from labkit.analysis.html_charts import Chart
 from labkit.analysis.report.side_by_side_table import format_usage
 from labkit.analysis.statistics.change import IntervalKind
 from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change

@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from labkit._internal.number_formatting import format_number
-from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
-from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, LoadUsage, list_load_usages
 from labkit.analysis.frames.outside_backend import list_backend_processes
 from labkit.analysis.frames.row_helpers import filter_rows, group_by
 from labkit.analysis.frames.saturation_rules import OTHER_PROGRAMS, Saturation, find_saturation
+from labkit.analysis.html_charts.cpu_shares import build_cpu_shares_chart
+from labkit.analysis.html_charts.markup import tag
+from labkit.analysis.html_charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.summaries.html import render_inline_code
 from labkit.kit.backend import request_costs
 from labkit.labs.own_stack.step_runs import get_load_facts

@@ -17,7 +17,7 @@ from fixtures.clusters import MakeCluster, server
 from fixtures.process_state import is_gone
 
 import labkit
-from labkit.analysis.charts.over_time import build_overview_chart
+from labkit.analysis.html_charts.over_time import build_overview_chart
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.system import background_agents, owner_access, processes, procfs, server_account
 from labkit.clusters.waiting import wait_until

@@ -8,8 +8,8 @@ from matplotlib import pyplot
 
 import labkit
 from labkit import frames
-from labkit.analysis.charts.over_time import over_time
 from labkit.analysis.frames import node_outages
+from labkit.analysis.html_charts.over_time import over_time
 from labkit.cli.clusters import _format_cluster_status, _read_status_to_print, read_cluster_status
 from labkit.clusters import sql
 from labkit.clusters.logs import node_log

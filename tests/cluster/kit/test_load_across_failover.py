@@ -7,8 +7,8 @@ import pytest
 
 import labkit
 from labkit._internal.number_formatting import format_duration
-from labkit.analysis.charts.over_time import build_overview_chart
 from labkit.analysis.frames.node_outages import find_outages
+from labkit.analysis.html_charts.over_time import build_overview_chart
 from labkit.clusters.waiting import wait_until
 from labkit.results.schema.events import ProbeFailed
 

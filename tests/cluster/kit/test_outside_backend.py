@@ -14,8 +14,8 @@ import psutil
 import pytest
 
 import labkit
-from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.frames import saturation_rules
+from labkit.analysis.html_charts.cpu_shares import build_cpu_shares_chart
 from labkit.clusters.system.local_ports import find_free_ports
 from labkit.clusters.system.socket_holders import find_listeners
 from labkit.clusters.waiting import wait_until

@@ -6,7 +6,7 @@ from fixtures.clusters import MakeCluster
 from matplotlib import pyplot
 
 import labkit
-from labkit.analysis.charts.over_time import build_overview_chart
+from labkit.analysis.html_charts.over_time import build_overview_chart
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput

@@ -22,7 +22,7 @@ import pytest
 from fixtures.clusters import MakeCluster
 
 import labkit
-from labkit.analysis.charts.over_time import build_overview_chart
+from labkit.analysis.html_charts.over_time import build_overview_chart
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.resource_usage import UsageMeter

@@ -2,7 +2,7 @@
 
 import pytest
 
-from labkit.analysis.charts.bars import Bar
+from labkit.analysis.html_charts.bars import Bar
 from labkit.analysis.plots.chart_images import _wrap_label
 
 

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 import labkit
-from labkit.analysis.charts.over_time import _break_at_gaps
 from labkit.analysis.frames.containers import number_lines
 from labkit.analysis.frames.saturation_rules import describe_saturated_container
+from labkit.analysis.html_charts.over_time import _break_at_gaps
 from labkit.analysis.plots.style import node_style
 from labkit.results.schema import RECORDING, Host, ImportedBlock, ServerRoleAndSettings
 from labkit.results.store import Run, RunStore

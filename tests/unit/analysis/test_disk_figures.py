@@ -8,7 +8,7 @@ from fixtures import synthetic_runs
 from fixtures.read_findings import describe_comparisons
 
 import labkit
-from labkit.analysis.charts.over_time import build_overview_chart
+from labkit.analysis.html_charts.over_time import build_overview_chart
 
 pytestmark = pytest.mark.slow
 

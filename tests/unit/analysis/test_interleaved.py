@@ -8,8 +8,8 @@ from fixtures.synthetic_runs import sample_of
 import labkit
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
-from labkit.analysis.charts.over_time import build_overview_chart
 from labkit.analysis.formatting import TextTable
+from labkit.analysis.html_charts.over_time import build_overview_chart
 from labkit.analysis.summaries import paired_changes, plain_text
 from labkit.analysis.summaries.missing_metrics import warn_about_missing_metrics
 from labkit.experiments import quick_preset

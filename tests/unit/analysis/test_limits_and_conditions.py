@@ -6,9 +6,9 @@ from fixtures.run_records import a_host_cpu
 from fixtures.synthetic_runs import ARMS, sample_of
 
 import labkit
-from labkit.analysis.charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.frames.host_cpu import was_disturbed_by_programs
 from labkit.analysis.frames.saturation_rules import describe_saturated_container
+from labkit.analysis.html_charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.plots.style import node_style
 from labkit.analysis.summaries.run_conditions import describe_virtual_machine
 from labkit.clusters.providers.docker.container_limits import parse_cpuset

@@ -8,7 +8,7 @@ from fixtures.synthetic_runs import MakeRun
 from matplotlib import pyplot
 
 import labkit
-from labkit.analysis.charts.over_time import build_overview_chart
+from labkit.analysis.html_charts.over_time import build_overview_chart
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from fixtures.synthetic_runs import ARMS
 
 import labkit
 from labkit._internal.names import INLINE_SCRIPT_NAME
-from labkit.analysis.charts.change_chart import choose_row_colour
+from labkit.analysis.html_charts.change_chart import choose_row_colour
 from labkit.analysis.summaries import plain_text
 from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
 from labkit.analysis.summaries.run_comparison import apply_threshold_verdict, summarize_comparison

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 import labkit
 from labkit import plots
-from labkit.analysis.charts.over_time import MAX_POINTS, downsample
+from labkit.analysis.html_charts.over_time import MAX_POINTS, downsample
 from labkit.analysis.metric_definitions import METRICS
 from labkit.errors import BadInput
 from labkit.results.store import Run

@@ -7,7 +7,7 @@ from fixtures.figure_checks import check_legible
 
 import labkit
 from labkit import frames
-from labkit.analysis.charts.over_time import build_overview_chart
+from labkit.analysis.html_charts.over_time import build_overview_chart
 from labkit.errors import BadInput, RunNotFound
 from labkit.kit.arguments import is_script_text
 from labkit.plots import by_users, side_by_side

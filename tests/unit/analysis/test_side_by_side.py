@@ -9,8 +9,8 @@ from matplotlib.figure import Figure
 
 import labkit
 from labkit._internal.number_formatting import MIB, format_change_interval, format_relative_change
-from labkit.analysis.charts.over_time import build_overview_chart
 from labkit.analysis.frames.solo_readings import SHARED_NOTE, SOLO_NOTE
+from labkit.analysis.html_charts.over_time import build_overview_chart
 from labkit.results.schema import RECORDING, ImportedBlock, ServerRoleAndSettings
 from labkit.results.store import RunStore
 

@@ -21,7 +21,8 @@ from labkit._internal.number_formatting import (
     format_percent,
     format_value_interval,
 )
-from labkit.analysis.charts import (
+from labkit.analysis.formatting import SentenceList
+from labkit.analysis.html_charts import (
     Annotation,
     Axis,
     Bar,
@@ -34,7 +35,6 @@ from labkit.analysis.charts import (
     Segment,
     Series,
 )
-from labkit.analysis.formatting import SentenceList
 from labkit.analysis.summaries import html, paired_changes
 from labkit.experiments import catalogue
 from labkit.results.schema import BuiltinFailoverBlock, LoadBlock

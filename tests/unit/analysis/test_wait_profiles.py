@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from fixtures.synthetic_runs import SECOND
 
-from labkit.analysis.charts.wait_events import render_wait_events
 from labkit.analysis.frames.wait_events import build_wait_profiles
+from labkit.analysis.html_charts.wait_events import render_wait_events
 from labkit.results import json_files, layout
 from labkit.results.parquet import SCHEMAS
 

@@ -11,8 +11,8 @@ from fixtures.run_records import a_host_cpu
 import labkit
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit._internal.number_formatting import format_relative_change
-from labkit.analysis.charts.change_chart import choose_row_colour
 from labkit.analysis.formatting import format_row_interval
+from labkit.analysis.html_charts.change_chart import choose_row_colour
 from labkit.analysis.summaries import plain_text
 from labkit.experiments import catalogue
 from labkit.results.schema import ArmTimeSlices, InterleavedResult

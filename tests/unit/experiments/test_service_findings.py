@@ -16,8 +16,8 @@ from fixtures.synthetic_runs import MakeRun
 
 from labkit import plots
 from labkit.analysis import frames
-from labkit.analysis.charts import ChangeChart
 from labkit.analysis.frames import http_service
+from labkit.analysis.html_charts import ChangeChart
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
 from labkit.experiments.service import figures, findings, request_breakdown

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 import labkit
 from benchmarks import unpaired
 from labkit._internal import paths
-from labkit.analysis.charts import ChangeChart
+from labkit.analysis.html_charts import ChangeChart
 from labkit.cli import main
 from labkit.importers.request_logs import findings, run_writer
 from labkit.importers.request_logs.log_import import import_logs

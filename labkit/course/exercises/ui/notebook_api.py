@@ -7,8 +7,8 @@ from typing import Any
 from markupsafe import Markup
 
 from labkit._internal import progress
-from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import build_html_output
+from labkit.analysis.html_charts.markup import tag
+from labkit.analysis.html_charts.notebook_output import build_html_output
 from labkit.course import outline
 from labkit.course.exercises.ui import registry, submissions
 from labkit.errors import BadInput

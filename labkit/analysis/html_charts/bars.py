@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from markupsafe import Markup
 
 from labkit._internal.number_formatting import finite_or_none, format_number, format_value_interval
-from labkit.analysis.charts.markup import (
+from labkit.analysis.html_charts.markup import (
     COLOURS,
     Chart,
     Tone,
@@ -17,7 +17,7 @@ from labkit.analysis.charts.markup import (
     render_titled_figure,
     tag,
 )
-from labkit.analysis.charts.scales import Axis, Scale
+from labkit.analysis.html_charts.scales import Axis, Scale
 
 
 @dataclass(frozen=True)

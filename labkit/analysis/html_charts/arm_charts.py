@@ -6,10 +6,10 @@ import pandas as pd
 
 from labkit._internal.number_formatting import finite_or_none
 from labkit.analysis import frames
-from labkit.analysis.charts.bars import Bar, BarChart
-from labkit.analysis.charts.change_chart import ChangeChart
-from labkit.analysis.charts.markup import Chart, SideBySideCharts, StackedCharts, assign_arm_colours
 from labkit.analysis.formatting import arm_label
+from labkit.analysis.html_charts.bars import Bar, BarChart
+from labkit.analysis.html_charts.change_chart import ChangeChart
+from labkit.analysis.html_charts.markup import Chart, SideBySideCharts, StackedCharts, assign_arm_colours
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries.paired_changes import (
     METRIC_LABELS_AND_DIRECTIONS,

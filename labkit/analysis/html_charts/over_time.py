@@ -13,11 +13,6 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit.analysis import frames
-from labkit.analysis.charts.fault_labels import build_fault_marks
-from labkit.analysis.charts.markup import TONES, Chart, Tone, assign_arm_colours
-from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart
-from labkit.analysis.charts.scales import Axis
-from labkit.analysis.charts.xy_plot import Annotation, Plot, Series, Shape
 from labkit.analysis.formatting import SEPARATE_TURNS_NOTE, arm_label
 from labkit.analysis.frames import (
     containers,
@@ -31,6 +26,11 @@ from labkit.analysis.frames import (
 )
 from labkit.analysis.frames.block_timeline import tabulate_operations
 from labkit.analysis.frames.row_helpers import filter_rows
+from labkit.analysis.html_charts.fault_labels import build_fault_marks
+from labkit.analysis.html_charts.markup import TONES, Chart, Tone, assign_arm_colours
+from labkit.analysis.html_charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart
+from labkit.analysis.html_charts.scales import Axis
+from labkit.analysis.html_charts.xy_plot import Annotation, Plot, Series, Shape
 from labkit.analysis.metric_definitions import (
     CONTAINER_PROVIDERS,
     METRICS,

@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 
 from markupsafe import Markup
 
-from labkit.analysis.charts.fault_labels import limit_labels
-from labkit.analysis.charts.markup import Chart, render_titled_figure, tag
-from labkit.analysis.charts.xy_plot import Plot, render_series_legend
+from labkit.analysis.html_charts.fault_labels import limit_labels
+from labkit.analysis.html_charts.markup import Chart, render_titled_figure, tag
+from labkit.analysis.html_charts.xy_plot import Plot, render_series_legend
 
 TABS_OPENING_TAG = '<form class="views choice"'
 """The start of a tabbed chart's HTML, by which a report recognises it."""

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 
 from markupsafe import Markup
 
-from labkit.analysis.charts.markup import Tone, tag
-from labkit.analysis.charts.panels import PlotRows
-from labkit.analysis.charts.scales import Axis
-from labkit.analysis.charts.xy_plot import Plot, Series
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.wait_events import OTHER, WaitProfile, build_wait_profiles, choose_chart_events
+from labkit.analysis.html_charts.markup import Tone, tag
+from labkit.analysis.html_charts.panels import PlotRows
+from labkit.analysis.html_charts.scales import Axis
+from labkit.analysis.html_charts.xy_plot import Plot, Series
 from labkit.results.store import Run
 
 _TONES: tuple[Tone, ...] = ("green", "red", "blue", "yellow", "purple", "sky")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from labkit._internal.faults import FAULT_TYPES, NODE_FAULTS
-from labkit.analysis.charts.xy_plot import Annotation
+from labkit.analysis.html_charts.xy_plot import Annotation
 
 MAX_LABELS = 8
 _FAULT_VERBS = (*NODE_FAULTS, *FAULT_TYPES, "stop", "freeze", "restart", "partition")

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from markupsafe import Markup
 
 from labkit._internal.number_formatting import format_number, format_relative_change
-from labkit.analysis.charts.markup import Chart, Tone, format_css_position, render_legend, tag
-from labkit.analysis.charts.scales import Scale
 from labkit.analysis.formatting import explain_separate_turns, format_row_interval
+from labkit.analysis.html_charts.markup import Chart, Tone, format_css_position, render_legend, tag
+from labkit.analysis.html_charts.scales import Scale
 from labkit.analysis.summaries import measures
 from labkit.results.schema.answer import KeyFigure
 

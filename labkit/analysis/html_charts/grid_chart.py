@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from labkit.analysis.charts.markup import Chart, Tone, render_legend, render_titled_figure, tag
+from labkit.analysis.html_charts.markup import Chart, Tone, render_legend, render_titled_figure, tag
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from typing import Literal
 from markupsafe import Markup, escape
 
 from labkit._internal import names
-from labkit.analysis.charts.notebook_output import CellOutput, display_outputs
+from labkit.analysis.html_charts.notebook_output import CellOutput, display_outputs
 
 Tone = Literal["blue", "red", "green", "purple", "yellow", "sky", "grey", "pale"]
 """Colours that colour-blind readers can distinguish. Red marks a loss, a worse result or the second of two arms."""
@@ -98,7 +98,7 @@ class Chart(ABC):
     def to_cell_outputs(self) -> list[CellOutput]:
         """Convert the chart to notebook cell outputs: images, plain tables and text."""
         # Import on demand, because the module loads matplotlib, which is slow.
-        from labkit.analysis.charts.cell_outputs import chart_to_cell_outputs
+        from labkit.analysis.html_charts.cell_outputs import chart_to_cell_outputs
 
         return list(chart_to_cell_outputs(self))
 

@@ -15,10 +15,10 @@ matplotlib code belongs in `labkit.analysis.plots`.
 
 # mypy: implicit-reexport
 # ruff: noqa: F401
-from labkit.analysis.charts.bars import Bar, BarChart, PhaseChart, Segment
-from labkit.analysis.charts.change_chart import ChangeChart
-from labkit.analysis.charts.grid_chart import GridCell, GridChart
-from labkit.analysis.charts.markup import (
+from labkit.analysis.html_charts.bars import Bar, BarChart, PhaseChart, Segment
+from labkit.analysis.html_charts.change_chart import ChangeChart
+from labkit.analysis.html_charts.grid_chart import GridCell, GridChart
+from labkit.analysis.html_charts.markup import (
     Chart,
     SideBySideCharts,
     StackedCharts,
@@ -26,5 +26,5 @@ from labkit.analysis.charts.markup import (
     read_style_sheet,
     with_style_sheet,
 )
-from labkit.analysis.charts.scales import Axis
-from labkit.analysis.charts.xy_plot import Annotation, Plot, Series
+from labkit.analysis.html_charts.scales import Axis
+from labkit.analysis.html_charts.xy_plot import Annotation, Plot, Series

@@ -10,14 +10,14 @@ import numpy as np
 
 from labkit._internal.names import INLINE_SCRIPT_NAME
 from labkit._internal.number_formatting import format_percent, format_quantity, format_two_significant_digits
-from labkit.analysis.charts.bars import Bar, BarChart, Segment
-from labkit.analysis.charts.markup import COLOURS, Tone
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames import containers
 from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.frames.load_usage import DOCKER_PROXY, LoadUsage, list_titled_usages
 from labkit.analysis.frames.outside_backend import list_backend_processes
 from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.html_charts.bars import Bar, BarChart, Segment
+from labkit.analysis.html_charts.markup import COLOURS, Tone
 
 _GENERATOR, _PROXY, _SERVICE = "load generator", "Docker's proxy", "HTTP service"
 _REST, _IDLE = "everything else", "idle"

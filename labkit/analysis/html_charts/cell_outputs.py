@@ -8,12 +8,12 @@ from typing import cast
 
 from markupsafe import Markup
 
-from labkit.analysis.charts.bars import Bar, BarChart, PhaseChart
-from labkit.analysis.charts.change_chart import ChangeChart
-from labkit.analysis.charts.grid_chart import GridChart, Legend
-from labkit.analysis.charts.markup import COLOURS, Chart, SideBySideCharts, StackedCharts, Tone, tag
-from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
-from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart, list_mark_labels, share_axes
+from labkit.analysis.html_charts.bars import Bar, BarChart, PhaseChart
+from labkit.analysis.html_charts.change_chart import ChangeChart
+from labkit.analysis.html_charts.grid_chart import GridChart, Legend
+from labkit.analysis.html_charts.markup import COLOURS, Chart, SideBySideCharts, StackedCharts, Tone, tag
+from labkit.analysis.html_charts.notebook_output import CellOutput, build_html_output
+from labkit.analysis.html_charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart, list_mark_labels, share_axes
 from labkit.analysis.plots.chart_images import Drawable, render_image
 
 _MAX_PER_ROW = 3

@@ -14,8 +14,15 @@ from typing import Literal, NamedTuple
 from markupsafe import Markup
 
 from labkit._internal.number_formatting import format_number
-from labkit.analysis.charts.markup import Chart, Tone, format_css_position, render_legend, render_titled_figure, tag
-from labkit.analysis.charts.scales import Axis, Scale, format_tick
+from labkit.analysis.html_charts.markup import (
+    Chart,
+    Tone,
+    format_css_position,
+    render_legend,
+    render_titled_figure,
+    tag,
+)
+from labkit.analysis.html_charts.scales import Axis, Scale, format_tick
 
 Shape = Literal["line", "dashed", "dotted", "dots", "line and dots", "columns"]
 _VIEWBOX = 10_000  # width and height of the SVG viewBox
