@@ -13,7 +13,7 @@ import click
 import labkit
 from labkit._internal import paths
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
-from labkit.analysis.plots.style import style_context
+from labkit.analysis.matplotlib_plots.style import style_context
 from labkit.analysis.report.pdf import find_browser
 from labkit.analysis.statistics import compare
 from labkit.results.store import Run

@@ -15,10 +15,10 @@ These return a FigureWithAltText, which a notebook displays as SVG; its `savefig
 Only the figures of runs use pyplot, and nothing here changes matplotlib's global settings.
 """
 
-from labkit.analysis.plots.cpu_share_bars import cpu_shares
-from labkit.analysis.plots.over_time import side_by_side
-from labkit.analysis.plots.panel_grid import Panel, beside
-from labkit.analysis.plots.panels import (
+from labkit.analysis.matplotlib_plots.cpu_share_bars import cpu_shares
+from labkit.analysis.matplotlib_plots.over_time import side_by_side
+from labkit.analysis.matplotlib_plots.panel_grid import Panel, beside
+from labkit.analysis.matplotlib_plots.panels import (
     ACQUIRE,
     ACTIVE,
     CACHED,
@@ -46,9 +46,9 @@ from labkit.analysis.plots.panels import (
     THROUGHPUT,
     WRITTEN,
 )
-from labkit.analysis.plots.style import FigureWithAltText
-from labkit.analysis.plots.summary import differences, headline
-from labkit.analysis.plots.user_counts import by_users
+from labkit.analysis.matplotlib_plots.style import FigureWithAltText
+from labkit.analysis.matplotlib_plots.summary import differences, headline
+from labkit.analysis.matplotlib_plots.user_counts import by_users
 
 __all__ = [
     "ACQUIRE",

@@ -6,4 +6,4 @@ belongs elsewhere.
 
 import lazy_loader
 
-__getattr__, __dir__, __all__ = lazy_loader.attach(__name__, submodules=["frames", "plots", "report", "statistics"])
+__getattr__, __dir__, __all__ = lazy_loader.attach(__name__, submodules=["frames", "report", "statistics"])

@@ -229,7 +229,7 @@ class AnalysisMixin:
         The arguments are those of `labkit.plots.side_by_side`. A run of several workloads or arms
         has a column for each, unless `workload=` and `arm=` select one. `request=` selects one request of a mix.
         """
-        from labkit.analysis.plots.over_time import side_by_side
+        from labkit.analysis.matplotlib_plots.over_time import side_by_side
 
         return side_by_side(self._run, metrics, ax=ax, axes=axes, label=label, figsize=figsize, **selection)
 

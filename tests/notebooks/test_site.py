@@ -351,7 +351,7 @@ def test_notebook_cache_key_changes_only_with_rendering_code(tmp_path: Path, mon
     digests = [notebook_cache._source_digest.__wrapped__()]
     for name, affects_rendering in (
         ("_internal/number_formatting.py", True),
-        ("analysis/plots/style.py", True),
+        ("analysis/matplotlib_plots/style.py", True),
         ("cli/report_commands.py", False),
     ):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

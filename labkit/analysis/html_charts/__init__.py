@@ -1,7 +1,7 @@
 """Charts as HTML and SVG that fit any width, follow the page's light or dark theme, and need no JavaScript.
 
 Each chart is a dataclass. Reports embed its HTML; notebooks show it as an image, which survives every export. The
-matplotlib code belongs in `labkit.analysis.plots`.
+matplotlib code belongs in `labkit.analysis.matplotlib_plots`.
 
     ChangeChart           relative changes with confidence intervals, and a dot for each round
     BarChart              plain or stacked bars, with optional confidence intervals

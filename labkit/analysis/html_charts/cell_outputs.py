@@ -14,7 +14,7 @@ from labkit.analysis.html_charts.grid_chart import GridChart, Legend
 from labkit.analysis.html_charts.markup import COLOURS, Chart, SideBySideCharts, StackedCharts, Tone, tag
 from labkit.analysis.html_charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.html_charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart, list_mark_labels, share_axes
-from labkit.analysis.plots.chart_images import Drawable, render_image
+from labkit.analysis.matplotlib_plots.chart_images import Drawable, render_image
 
 _MAX_PER_ROW = 3
 

@@ -8,7 +8,7 @@ from matplotlib.axes import Axes
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import arm_label
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.style import (
     PLAIN_FORMATTER,
     FigureSize,
     FigureWithAltText,

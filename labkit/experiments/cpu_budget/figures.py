@@ -11,8 +11,15 @@ from labkit._internal.number_formatting import format_number
 from labkit.analysis.formatting import wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
-from labkit.analysis.plots.legends import set_default_label
-from labkit.analysis.plots.style import FigureSize, FigureWithAltText, new_figure, scale_font, theme, wrap_text
+from labkit.analysis.matplotlib_plots.legends import set_default_label
+from labkit.analysis.matplotlib_plots.style import (
+    FigureSize,
+    FigureWithAltText,
+    new_figure,
+    scale_font,
+    theme,
+    wrap_text,
+)
 from labkit.experiments.cpu_budget.findings import compute_speedups
 from labkit.results.store import Run
 

@@ -13,7 +13,7 @@ from matplotlib.lines import Line2D
 
 from labkit._internal.number_formatting import format_percent
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.style import (
     BLACK,
     WHITE,
     FigureSize,

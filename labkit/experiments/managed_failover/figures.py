@@ -14,7 +14,7 @@ from labkit._internal.number_formatting import UNKNOWN, format_count, format_num
 from labkit._internal.sync_replication_setting import ASYNC
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, PHASES, longest_dual_primary_ns
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.style import (
     BLUE,
     GREY,
     ORANGE,

@@ -6,7 +6,7 @@ import pandas as pd
 from matplotlib.ticker import MaxNLocator
 
 from labkit._internal.number_formatting import format_number
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.style import (
     PLAIN_FORMATTER,
     FigureSize,
     FigureWithAltText,

@@ -8,7 +8,14 @@ import pandas as pd
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.percentiles import percentile
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import PLAIN_FORMATTER, FigureSize, FigureWithAltText, new_figure, set_log_axis, theme
+from labkit.analysis.matplotlib_plots.style import (
+    PLAIN_FORMATTER,
+    FigureSize,
+    FigureWithAltText,
+    new_figure,
+    set_log_axis,
+    theme,
+)
 
 
 def plot_latency_over_time(

@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.style import (
     FigureSize,
     FigureWithAltText,
     make_count_tick_formatter,

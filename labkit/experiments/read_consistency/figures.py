@@ -16,7 +16,7 @@ from matplotlib.ticker import FuncFormatter
 from labkit._internal.names import REGISTERS, Anomaly
 from labkit._internal.number_formatting import format_number
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.style import (
     BLACK,
     BLUE,
     ORANGE,

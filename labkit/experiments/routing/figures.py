@@ -9,7 +9,7 @@ from matplotlib.axes import Axes
 from labkit._internal.names import remove_condition_suffix
 from labkit._internal.number_formatting import format_number
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.style import (
     BLACK,
     BLUE,
     GREEN,

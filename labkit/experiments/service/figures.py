@@ -10,7 +10,7 @@ from labkit._internal.number_formatting import format_number, format_percent
 from labkit.analysis.formatting import wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.style import (
     BLACK,
     BLUE,
     GREEN,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.style import (
     PLAIN_FORMATTER,
     FigureSize,
     FigureWithAltText,

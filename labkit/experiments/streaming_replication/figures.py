@@ -11,9 +11,9 @@ from matplotlib.ticker import PercentFormatter
 
 from labkit._internal.number_formatting import MIB
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.analysis.plots.legends import set_default_label
-from labkit.analysis.plots.overlay import read_used_y_limits, separate_colours
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.legends import set_default_label
+from labkit.analysis.matplotlib_plots.overlay import read_used_y_limits, separate_colours
+from labkit.analysis.matplotlib_plots.style import (
     BLUE,
     GREEN,
     ORANGE,

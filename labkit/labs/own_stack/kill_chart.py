@@ -7,7 +7,7 @@ import numpy.typing as npt
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from labkit.analysis.plots.over_time import side_by_side
+from labkit.analysis.matplotlib_plots.over_time import side_by_side
 from labkit.labs.acknowledged_writes import tabulate_successes
 from labkit.results.store import Run
 

@@ -3,7 +3,7 @@
 import pytest
 
 from labkit.analysis.html_charts.bars import Bar
-from labkit.analysis.plots.chart_images import _wrap_label
+from labkit.analysis.matplotlib_plots.chart_images import _wrap_label
 
 
 @pytest.mark.parametrize("figure", ["+73 %", "p99 1,590"])

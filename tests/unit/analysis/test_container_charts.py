@@ -11,7 +11,7 @@ import labkit
 from labkit.analysis.frames.containers import number_lines
 from labkit.analysis.frames.saturation_rules import describe_saturated_container
 from labkit.analysis.html_charts.over_time import _break_at_gaps
-from labkit.analysis.plots.style import node_style
+from labkit.analysis.matplotlib_plots.style import node_style
 from labkit.results.schema import RECORDING, Host, ImportedBlock, ServerRoleAndSettings
 from labkit.results.store import Run, RunStore
 

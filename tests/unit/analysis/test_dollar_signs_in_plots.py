@@ -8,7 +8,7 @@ from matplotlib.text import Text
 
 import labkit
 from labkit import frames, plots
-from labkit.analysis.plots.style import make_message_figure
+from labkit.analysis.matplotlib_plots.style import make_message_figure
 from labkit.analysis.statistics import compare
 
 pytestmark = pytest.mark.slow

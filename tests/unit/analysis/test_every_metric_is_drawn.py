@@ -10,8 +10,8 @@ from matplotlib.figure import Figure
 from labkit.analysis.frames import node_time_series
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.html_charts.over_time import build_overview_chart, has_request_time_series, over_time
+from labkit.analysis.matplotlib_plots.panels import _define_panel
 from labkit.analysis.metric_definitions import COUNTER_RATES, METRICS, METRICS_BY_KEY, OVERVIEW_METRICS, PLOT_METRICS
-from labkit.analysis.plots.panels import _define_panel
 from labkit.results.checkers.host_cpu import LOCAL_PROCESSES
 from labkit.results.schema import RECORDING, ImportedBlock, ServerRoleAndSettings
 from labkit.results.store import RunStore

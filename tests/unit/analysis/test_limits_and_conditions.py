@@ -9,7 +9,7 @@ import labkit
 from labkit.analysis.frames.host_cpu import was_disturbed_by_programs
 from labkit.analysis.frames.saturation_rules import describe_saturated_container
 from labkit.analysis.html_charts.cpu_shares import build_cpu_shares_chart
-from labkit.analysis.plots.style import node_style
+from labkit.analysis.matplotlib_plots.style import node_style
 from labkit.analysis.summaries.run_conditions import describe_virtual_machine
 from labkit.clusters.providers.docker.container_limits import parse_cpuset
 from labkit.kit.backend.table_scans import SESSIONS

@@ -11,8 +11,8 @@ from matplotlib.text import Text
 
 import labkit
 from labkit import frames, plots
-from labkit.analysis.plots.style import list_next_colours
-from labkit.analysis.plots.summary import draw_relative_differences, draw_throughput_bars
+from labkit.analysis.matplotlib_plots.style import list_next_colours
+from labkit.analysis.matplotlib_plots.summary import draw_relative_differences, draw_throughput_bars
 from labkit.analysis.report.template import CellExecutor
 from labkit.errors import BadInput
 from labkit.experiments.streaming_replication.figures import plot_bytes_behind

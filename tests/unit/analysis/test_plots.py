@@ -16,8 +16,8 @@ from matplotlib.figure import Figure
 
 from labkit import frames, plots
 from labkit.analysis import run_answers
-from labkit.analysis.plots import panels
-from labkit.analysis.plots.style import arm_colour
+from labkit.analysis.matplotlib_plots import panels
+from labkit.analysis.matplotlib_plots.style import arm_colour
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.results.store import Run

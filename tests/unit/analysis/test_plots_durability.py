@@ -12,7 +12,7 @@ from matplotlib.axes import Axes
 
 from labkit import plots
 from labkit._internal import sync_replication_setting
-from labkit.analysis.plots.style import commit_level_marker, commit_level_style, replication_mode_colour
+from labkit.analysis.matplotlib_plots.style import commit_level_marker, commit_level_style, replication_mode_colour
 from labkit.experiments.durability_matrix import figures
 from labkit.experiments.quorum_commit.figures import plot_commit_costs
 from labkit.experiments.quorum_commit.findings import data_loss_by_level

@@ -16,7 +16,7 @@ from labkit import plots
 from labkit._internal.full_text_frame import FullTextFrame
 from labkit.analysis import run_answers
 from labkit.analysis.formatting import TextTable
-from labkit.analysis.plots import style
+from labkit.analysis.matplotlib_plots import style
 from labkit.analysis.report import html_embedding, report, tables
 from labkit.analysis.report.page import ReportFrontMatter
 from labkit.results.schema.answer import Answer, Caveat, FollowUp

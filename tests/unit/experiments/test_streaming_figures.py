@@ -10,7 +10,7 @@ import pytest
 from fixtures.figure_checks import check_legible
 from matplotlib.colors import to_hex
 
-from labkit.analysis.plots.style import BLACK
+from labkit.analysis.matplotlib_plots.style import BLACK
 from labkit.experiments.streaming_replication import figures, findings
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
 from labkit.experiments.streaming_replication.summary import build_summary_chart, summarize_run

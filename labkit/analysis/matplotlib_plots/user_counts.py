@@ -12,9 +12,9 @@ from matplotlib.ticker import StrMethodFormatter
 
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.request_stats import NOT_SENT
-from labkit.analysis.plots.over_time import create_pyplot_figure
-from labkit.analysis.plots.overlay import add_literal_legend
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.over_time import create_pyplot_figure
+from labkit.analysis.matplotlib_plots.overlay import add_literal_legend
+from labkit.analysis.matplotlib_plots.style import (
     FigureSize,
     choose_figure_size,
     node_style,

@@ -15,7 +15,7 @@ from matplotlib.transforms import Bbox, BboxBase
 
 from labkit.analysis.formatting import arm_label, wrap_arm_label
 from labkit.analysis.frames import containers, metric_series, node_roles, node_time_series
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.style import (
     LINE_STYLES,
     FigureSize,
     FigureWithAltText,

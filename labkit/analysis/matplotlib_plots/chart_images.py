@@ -30,7 +30,7 @@ from labkit.analysis.html_charts.markup import COLOURS
 from labkit.analysis.html_charts.notebook_output import CellOutput
 from labkit.analysis.html_charts.scales import format_tick
 from labkit.analysis.html_charts.xy_plot import Annotation, Plot, Series, stack_labels
-from labkit.analysis.plots.style import style_context
+from labkit.analysis.matplotlib_plots.style import style_context
 
 Drawable = BarChart | ChangeChart | Plot
 _WIDTH_IN, _COLUMN_IN = 6.4, 3.7

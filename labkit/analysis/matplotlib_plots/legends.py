@@ -10,7 +10,7 @@ import matplotlib as mpl
 from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 
-from labkit.analysis.plots.overlay import add_literal_legend, list_twins, read_colour, separate_colours
+from labkit.analysis.matplotlib_plots.overlay import add_literal_legend, list_twins, read_colour, separate_colours
 
 LegendEntries = list[tuple[str, Any]]  # legend labels and their artists
 DRAWN_TEXTS: WeakKeyDictionary[Any, str] = WeakKeyDictionary()

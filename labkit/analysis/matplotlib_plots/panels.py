@@ -14,11 +14,10 @@ from matplotlib.ticker import PercentFormatter
 
 from labkit._internal.number_formatting import format_number
 from labkit.analysis.frames import metric_series
-from labkit.analysis.metric_definitions import METRICS_BY_KEY, MetricDefinition
-from labkit.analysis.plots.legends import set_default_label
-from labkit.analysis.plots.overlay import extend_view, separate_colours
-from labkit.analysis.plots.panel_grid import LINE_NUMBER, Panel
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.legends import set_default_label
+from labkit.analysis.matplotlib_plots.overlay import extend_view, separate_colours
+from labkit.analysis.matplotlib_plots.panel_grid import LINE_NUMBER, Panel
+from labkit.analysis.matplotlib_plots.style import (
     DASHES,
     PLAIN_FORMATTER,
     adapt_colour,
@@ -28,6 +27,7 @@ from labkit.analysis.plots.style import (
     node_style,
     set_log_axis,
 )
+from labkit.analysis.metric_definitions import METRICS_BY_KEY, MetricDefinition
 
 _MAX_MARKED_POINTS = 400
 """A line with more points is drawn without markers, which would overlap and make the SVG much larger."""

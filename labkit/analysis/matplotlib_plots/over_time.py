@@ -39,10 +39,15 @@ from labkit.analysis.html_charts.markup import COLOURS
 from labkit.analysis.html_charts.over_time import downsample
 from labkit.analysis.html_charts.wait_events import assign_event_tones
 from labkit.analysis.html_charts.xy_plot import Annotation
-from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
-from labkit.analysis.plots.legends import DRAWN_TEXTS, LegendEntries, add_row_legend, label_y_axis, set_default_label
-from labkit.analysis.plots.overlay import extend_view, list_twins, read_colour
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.legends import (
+    DRAWN_TEXTS,
+    LegendEntries,
+    add_row_legend,
+    label_y_axis,
+    set_default_label,
+)
+from labkit.analysis.matplotlib_plots.overlay import extend_view, list_twins, read_colour
+from labkit.analysis.matplotlib_plots.style import (
     DASHES,
     FAULT_COLOUR,
     GREY,
@@ -59,6 +64,7 @@ from labkit.analysis.plots.style import (
     theme,
     wrap_text,
 )
+from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
 from labkit.errors import BadInput
 from labkit.results.run_selection import RunReference
 from labkit.results.store import Run

@@ -11,8 +11,8 @@ from matplotlib.ticker import MaxNLocator
 from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.load_groups import RunsByTitle
 from labkit.analysis.html_charts.cpu_shares import build_cpu_shares_chart
-from labkit.analysis.plots.over_time import create_pyplot_figure
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.over_time import create_pyplot_figure
+from labkit.analysis.matplotlib_plots.style import (
     FigureSize,
     choose_figure_size,
     keep_dollar_signs,

@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 from matplotlib.legend import Legend
 from matplotlib.lines import Line2D
 
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.style import (
     LINE_STYLES,
     adapt_colour,
     advance_property_cycle,

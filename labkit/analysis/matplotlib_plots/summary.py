@@ -12,9 +12,9 @@ from matplotlib.axes import Axes
 from labkit._internal.number_formatting import format_percent_interval, format_relative_change
 from labkit.analysis.formatting import arm_label, wrap_arm_label
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
-from labkit.analysis.plots.legends import set_default_label
-from labkit.analysis.plots.overlay import read_used_y_limits
-from labkit.analysis.plots.style import (
+from labkit.analysis.matplotlib_plots.legends import set_default_label
+from labkit.analysis.matplotlib_plots.overlay import read_used_y_limits
+from labkit.analysis.matplotlib_plots.style import (
     FigureSize,
     FigureWithAltText,
     arm_colour,
