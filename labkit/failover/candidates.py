@@ -8,8 +8,8 @@ labkit: see rules.py.
 
 Patroni: the highest received or replayed LSN, among replicas within maximum_lag_on_failover (1 MiB) of the primary's
 last known LSN. failover_priority breaks ties, and 0 is never promoted. With FIRST, only a synchronous standby is
-eligible. With ANY k, none is promoted while k replicas are unresponsive. tests/cluster/managers/test_patroni.py checks this
-against Patroni.
+eligible. With ANY k, none is promoted while k replicas are unresponsive. tests/cluster/managers/test_patroni.py
+checks this against Patroni.
 
 pg_auto_failover: the highest candidate priority (0 is never promoted), then the highest LSN. The candidate fetches
 missing WAL from another replica. None is promoted if all are more than promote_wal_log_threshold (16 MiB) behind the

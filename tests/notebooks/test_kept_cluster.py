@@ -308,7 +308,7 @@ def test_servers_and_agents_survive_the_signals_of_vs_code_but_a_temporary_clust
     kernel.run("(stack := contextlib.ExitStack()).enter_context(labkit.cluster(replicas=0))")
     temporary = list_launched() - lasting
     assert find_server() in lasting
-    assert filter_by_command(lasting, "labkit.ha"), "the manager's agent"
+    assert filter_by_command(lasting, "labkit.managers"), "the manager's agent"
     assert filter_by_command(temporary, "postgres")
     (guard,) = kernel.list_guards("labkit-guard")
 

@@ -104,7 +104,7 @@ def compute_stats_with_intervals(run: Run) -> pd.DataFrame:
 
 
 def fit_usl_per_arm(run: Run) -> dict[str, scalability_law.UslFit]:
-    """Fit the Universal Scalability Law to all blocks of each arm; see `labkit.experiments.concurrency_sweep.scalability_law`.
+    """Fit the Universal Scalability Law to all blocks of each arm; see `scalability_law.py`.
 
     An arm is left out if the run was interrupted before enough different numbers of users were measured on it.
     """

@@ -65,7 +65,7 @@ class NodeAvailabilityInterval(StoredModel):
 
 
 class ConsistencyResult(StoredModel):
-    """A block's read anomalies (see labkit.experiments.read_consistency.checker), and its rates and latencies after warm-up."""
+    """A block's read anomalies, and its rates and latencies after warm-up."""
 
     reads: int  # successful reads
     commits: int  # acknowledged commits

@@ -65,7 +65,7 @@ def test_pg_auto_failover_prefers_priority_while_other_managers_prefer_lsn() -> 
 def test_modelled_patroni_choice_matches_observed_patroni_behaviour(
     replication: str, survivors: list[SurveyedReplica], promoted: str | None
 ) -> None:
-    """Seen on Patroni 4.1.5; the cases that tell rules apart are tried again in tests/cluster/managers/test_patroni.py."""
+    """Seen on Patroni 4.1.5; the cases that tell rules apart are tried again in test_patroni.py."""
     assert choose_candidate(survivors, SyncReplicationSetting.parse(replication)).choices["Patroni"] == promoted
 
 
