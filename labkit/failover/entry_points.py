@@ -26,8 +26,8 @@ from labkit.failover import (
     standalone_nodes,
     switchover,
 )
+from labkit.failover.node_recovery import recover_node
 from labkit.failover.partitioned_nodes import hide_partitioned_nodes
-from labkit.managers.builtin.node_recovery import recover_node
 from labkit.results.event_types import build_event
 
 

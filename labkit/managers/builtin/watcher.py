@@ -24,8 +24,8 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.errors import ClusterError, LabkitError
-from labkit.failover import FailoverSteps, offline_state, progress_journal
-from labkit.managers.builtin import node_recovery, watcher_log
+from labkit.failover import FailoverSteps, node_recovery, offline_state, progress_journal
+from labkit.managers.builtin import watcher_log
 from labkit.managers.failure_detector import FailureDetector
 
 STATUS_FILE = "watcher.json"

@@ -34,11 +34,11 @@ from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_consistency.runner import read_consistency
 from labkit.experiments.read_consistency.sessions.node_connections import NodeConnections, NodeTracker
 from labkit.failover import FailoverSteps, Policy, readback, rejoining, surviving_replicas
+from labkit.failover.node_recovery import recover_node
 from labkit.kit import up_down
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
-from labkit.managers.builtin.node_recovery import recover_node
 from labkit.results.schema import ConsistencyBlock
 
 pytestmark = needs("postgres-19")
