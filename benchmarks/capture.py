@@ -5,8 +5,6 @@ labkit then run the captured workload, and the server counts the calls. `--log-m
 log, made by repeating the application's log.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -7,8 +7,6 @@ folder. A command is timed from start to exit. Cluster creation is timed from th
 replicas have caught up.
 """
 
-from __future__ import annotations
-
 import operator
 import os
 import shutil

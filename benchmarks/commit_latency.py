@@ -4,8 +4,6 @@ Each round measures a cluster as it starts, and again after `delay(node, 0)` has
 The writer connects to the primary's own port, so the relay's CPU time is that of replication alone.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 

@@ -1,7 +1,5 @@
 """A browser driver that reads the cluster diagram and clicks its controls with real mouse events."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -3,8 +3,6 @@
 It needs an otherwise idle engine on this Linux machine. Each figure is the CPU use beyond that of the idle cluster.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 

@@ -5,8 +5,6 @@ in data/evidence/. Completed steps are skipped, so an interrupted recording cont
 fails does not stop the others. Run this on an otherwise idle machine.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Regenerate an experiment's figure in docs/ from a recorded run: `python -m benchmarks.figures RUN`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

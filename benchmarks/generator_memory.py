@@ -3,8 +3,6 @@
 The statements are trivial, so that ten million requests take minutes. Most bypass libpq; one in a thousand fails.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import time

@@ -4,8 +4,6 @@ The statement is trivial, so that the generator is the bottleneck rather than th
 cores, the host's CPU soon becomes the limit, so its usage is printed too.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import tempfile

@@ -4,8 +4,6 @@ Each round runs every client once, and every other round reverses the order. lab
 within the same round, so that drift in the machine's speed affects both alike.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

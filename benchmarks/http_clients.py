@@ -5,8 +5,6 @@ the latencies p50_ms, p90_ms and p99_ms. `python -m benchmarks.http_clients NAME
 from Python.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -5,8 +5,6 @@ stub with a known delay, which shows whose latencies are accurate. `service` is 
 server. Prints the median, minimum and maximum for each, and writes JSON and a chart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

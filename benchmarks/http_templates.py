@@ -4,8 +4,6 @@ Prints the rate and the load generator's CPU per request in alternating rounds, 
 The goal is at least 0.9 times the rate of the built-in workload, and flat memory.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import tempfile
 import time

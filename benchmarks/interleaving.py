@@ -8,8 +8,6 @@ warm        throughput and latency in turns against those under continuous load
 quota       the throughput gain from two replicas with a CPU quota per node, on embedded servers and in Docker
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import statistics

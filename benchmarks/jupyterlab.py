@@ -1,7 +1,5 @@
 """A driver that operates `labkit lab` in Chromium with the mouse and keyboard, as a student does."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Measure the overhead of `labkit.load_test`: `python -m benchmarks.kit`."""
 
-from __future__ import annotations
-
 import statistics
 import tempfile
 import time

@@ -4,8 +4,6 @@
 fails.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import shutil

@@ -5,8 +5,6 @@ come from rounds of continuous load. Ratios come from short interleaved turns, o
 given. Prints a table, and writes JSON and a chart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

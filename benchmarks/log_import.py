@@ -4,8 +4,6 @@ Writes a log in each format, imports it and renders the report in a subprocess, 
 memory.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -5,8 +5,6 @@ then executes every cell of the run's report. Each phase runs in its own process
 kernel. Prints JSON.
 """
 
-from __future__ import annotations
-
 import json
 import resource
 import subprocess

@@ -5,8 +5,6 @@ for the cluster lock. Five jobs are killed, alternately with SIGKILL and SIGTERM
 acquire the lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -7,8 +7,6 @@ with the given correlation time. A slower machine has higher latency and lower t
 recorded separately, with no true difference. Recordings are split as in `labkit.from_requests`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

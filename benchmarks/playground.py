@@ -4,8 +4,6 @@ Chromium renders without a GPU here, so its CPU time is an upper bound. `--scree
 manual's screenshot instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import statistics

@@ -1,7 +1,5 @@
 """Compare the load generator's CPU time per request under two routing policies: `python -m benchmarks.policies`."""
 
-from __future__ import annotations
-
 import statistics
 import tempfile
 from pathlib import Path

@@ -4,8 +4,6 @@ The cost is the CPU time of the recorder's thread and of the backends that it qu
 also compares failover outages with and without the recorder, in alternating trials.
 """
 
-from __future__ import annotations
-
 import itertools
 import statistics
 import tempfile

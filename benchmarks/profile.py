@@ -4,8 +4,6 @@ A timer interrupts the process after every millisecond of CPU time and records t
 and system calls is charged to the line that calls them. Unlike a tracing profiler, this adds almost no overhead.
 """
 
-from __future__ import annotations
-
 import linecache
 import signal
 import tempfile

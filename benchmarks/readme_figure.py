@@ -1,7 +1,5 @@
 """Run the README's two programs, and save their figures in docs/: `python -m benchmarks.readme_figure`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -4,8 +4,6 @@ Runs configs/experiments/sample/NAME.yaml in a temporary data folder, and keeps 
 sample is rejected if it is too large, if its run is invalid, or if its report cannot be rendered.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

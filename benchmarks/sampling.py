@@ -1,7 +1,5 @@
 """Measure what all sampling costs on three nodes, and how fast an hour plots: `python -m benchmarks.sampling`."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import time

@@ -4,8 +4,6 @@ One load of inserts runs throughout. All samples of each interval, those of wait
 half, so the halves are pairs with and without sampling. Half of their difference is the cost to the whole interval.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 `--keep` first copies the rounds that `benchmarks.scans` has recorded to data/reference.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ plan, its row count and the cache that its pages came from. The rounds are saved
 `benchmarks.scan_tables` formats. It needs Linux, and takes less than a minute per version.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -8,8 +8,6 @@ pg_stat_statements.
 row locks, so each client has a server of its own, and they swap servers within each batch of turns.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import tempfile

@@ -4,8 +4,6 @@
 this machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from pathlib import Path

@@ -3,8 +3,6 @@
 Its server is started with initdb and pg_ctl, independently of labkit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

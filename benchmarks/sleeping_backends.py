@@ -1,7 +1,5 @@
 """HTTP backends that only sleep, so that their throughput and latency follow from their definition."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

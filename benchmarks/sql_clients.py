@@ -8,8 +8,6 @@ came back, and counts only the requests that complete in the measurement window.
 requests, seconds and cpu_s.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

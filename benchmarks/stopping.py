@@ -7,8 +7,6 @@ coverage depends on the standard deviation of a round's ratio, so that is varied
 shown.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

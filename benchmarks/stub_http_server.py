@@ -5,8 +5,6 @@ generator is the bottleneck. With a mean delay, it delays each response and reco
 which a load generator's latencies can be checked. It exits when its standard input is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ The clients need no support for this. All run at once with their connections ope
 SIGSTOP. A client's rate is its requests divided by the time of its turns within its measurement window.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

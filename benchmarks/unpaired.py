@@ -6,8 +6,6 @@ A log has about 50 requests a second with lognormal latencies. The machine's spe
 time of 3 s, and may also vary between logs. Baseline and candidate have no true difference.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

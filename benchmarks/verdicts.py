@@ -4,8 +4,6 @@ The limit is set to the metric's true value, which is the worst case: every `hel
 A second table gives the number of runs with which unchanged code passes a limit on a change.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Update the generated files, or check that they are current: `python -m generate [--check]`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The index at the end of docs/api.md: one line for each public name."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Collection

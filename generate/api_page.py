@@ -1,7 +1,5 @@
 """The API reference in docs/api.md, rendered from signatures and docstrings."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import operator

@@ -1,7 +1,5 @@
 """The generated lists in labkit's source code, its pyproject.toml files and the CI scripts."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

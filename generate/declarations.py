@@ -1,7 +1,5 @@
 """Finds experiments, lessons and presets on disk, because labkit's generated lists of them may be out of date."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 from pathlib import Path

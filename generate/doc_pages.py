@@ -1,7 +1,5 @@
 """The generated tables and lists in the manual and in the notebooks' Markdown cells."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

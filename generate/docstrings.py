@@ -1,7 +1,5 @@
 """Converts labkit's docstrings to Markdown that GitHub and the static site render alike."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 

@@ -1,7 +1,5 @@
 """The tables of experiments, parameters and faults in docs/experiments.md."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Markdown formatting for generated text."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 

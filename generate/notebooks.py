@@ -1,7 +1,5 @@
 """The generated parts of the lesson notebooks: titles, parameter cells, navigation links and the table of lessons."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

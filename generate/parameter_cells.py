@@ -1,7 +1,5 @@
 """The parameter cell of a lesson: the few values that the lesson invites the reader to change."""
 
-from __future__ import annotations
-
 import json
 
 from generate.markdown import join_words

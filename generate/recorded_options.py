@@ -1,7 +1,5 @@
 """The roles of all options, which `labkit/results/recorded_options.py` reads in place of their declarations."""
 
-from __future__ import annotations
-
 import json
 
 from generate.declarations import load_experiments

@@ -1,7 +1,5 @@
 """Generated regions of a file: the text between the comments `generated: NAME` and `end of generated`."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The code cells of the last release's labs, by which `labs/provenance/` recognises a saved copy."""
 
-from __future__ import annotations
-
 import json
 
 from generate.saved_labs import find_saved_labs

@@ -1,7 +1,5 @@
 """Generates the rows that `labkit runs` shows for the sample runs."""
 
-from __future__ import annotations
-
 import json
 
 from labkit._internal import paths

@@ -1,7 +1,5 @@
 """The labs of the last release, as students have saved them. tests/releases keeps no older ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 _RELEASES_FOLDER = Path(__file__).parents[1] / "tests" / "releases"

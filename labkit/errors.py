@@ -19,8 +19,6 @@ These classes are also returned as values, without being raised, to report a clu
 A request that fails under load is recorded as a row in the run, and raises none of these.
 """
 
-from __future__ import annotations
-
 import itertools
 import traceback
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Redaction of cluster passwords from pytest's reports and logs."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Collection

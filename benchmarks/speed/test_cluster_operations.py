@@ -1,7 +1,5 @@
 """How long it takes to create a cluster, to kill a server and to fail over."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Memory and CPU time for runs of millions of requests. Memory must not grow with the number of requests."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The accuracy of the load generators: stalls, percentiles beside pgbench's, false positives, the highest rate."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import threading

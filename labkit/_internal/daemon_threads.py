@@ -1,7 +1,5 @@
 """Calls in a daemon thread. Python would wait for a ThreadPoolExecutor's thread before it exits."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future

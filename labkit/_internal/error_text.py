@@ -1,7 +1,5 @@
 """Formatting of errors and remedies, for Python and notebooks or for a shell."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

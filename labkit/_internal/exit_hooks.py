@@ -5,8 +5,6 @@ Only the private `threading._register_atexit` runs earlier. That function cannot
 stopped load in memory, so the callbacks are stored here.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import importlib

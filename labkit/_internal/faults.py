@@ -6,8 +6,6 @@ first entries set `under_manager=False` only because `managed-failover` has publ
 `clusters/fault_injection.py` executes the entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Atomic writes and lock files, used for everything that labkit stores on disk."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

@@ -1,7 +1,5 @@
 """Compatibility with users' tests that freeze time with freezegun. labkit itself never imports freezegun."""
 
-from __future__ import annotations
-
 import sys
 
 _DEADLINE_MODULES = ("labkit.", "psycopg.", "subprocess")

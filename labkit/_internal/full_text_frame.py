@@ -1,7 +1,5 @@
 """The DataFrame for query plans, log entries and tables of results, which displays its text without truncating it."""
 
-from __future__ import annotations
-
 import re
 
 import pandas as pd

@@ -1,7 +1,5 @@
 """Reading of text and YAML files that users supply."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Hashable
 from pathlib import Path

@@ -14,8 +14,6 @@ not inherit it. Unlike the default action, a Python handler cannot end a process
 A program that has its own SIGTERM handler keeps it and is not affected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

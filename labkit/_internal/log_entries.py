@@ -1,7 +1,5 @@
 """The entries of a PostgreSQL log in stderr format, under any log_line_prefix and lc_messages."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ Names of tables, columns and constraints stay. The text that a function passes t
 is omitted. Apply these functions before any masking of secrets, which may remove a closing quote.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 As integers, LSNs can be compared and subtracted, but only within one timeline history.
 """
 
-from __future__ import annotations
-
 COMMIT_ORDER_TOLERANCE_S = 1.0
 """Within one WAL history, commit timestamps are assumed to be out of LSN order by less than this."""
 

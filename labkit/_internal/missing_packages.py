@@ -1,7 +1,5 @@
 """Explains that a module is missing because servers and loads cannot run on Windows."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

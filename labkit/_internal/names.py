@@ -3,8 +3,6 @@
 An arm is one of the configurations that an experiment compares.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 PRIMARY_ONLY: Final = "primary-only"

@@ -4,8 +4,6 @@ A record follows its notice and repeats the text. It cannot give an offset, beca
 and applies their carriage returns.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Iterable, Mapping

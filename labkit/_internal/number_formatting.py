@@ -3,8 +3,6 @@
 Confidence intervals are rounded outwards, so that the text never overstates the precision.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal

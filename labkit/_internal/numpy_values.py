@@ -1,7 +1,5 @@
 """Conversion of the NumPy values that users take from DataFrames. This module does not import NumPy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,7 +1,5 @@
 """The fields of an operation on a cluster, such as a kill, and the description that is rendered from them."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 _TEMPLATES = {

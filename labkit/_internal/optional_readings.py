@@ -4,8 +4,6 @@ Such a reading may fail with any exception, for example after an update of the o
 figure. Never guard what labkit needs in order to act safely: whether a server runs, which process it is, or its role.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

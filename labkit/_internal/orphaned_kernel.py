@@ -4,8 +4,6 @@
 then calls `os._exit`, which skips every cleanup. It offers no hook, so this replaces that module's reference to `os`.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

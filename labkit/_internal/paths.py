@@ -1,7 +1,5 @@
 """Locations of labkit's folders, in a checkout or in an installed package."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

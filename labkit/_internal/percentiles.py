@@ -4,8 +4,6 @@ The q-th percentile of n sorted values is interpolated linearly at index qÂ·(nâˆ
 definition 7 of R. J. Hyndman, Y. Fan, "Sample Quantiles in Statistical Packages", The American Statistician 50 (1996).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Progress display for work that takes over two seconds: a bar in a terminal or notebook, else occasional lines."""
 
-from __future__ import annotations
-
 import contextlib
 import html
 import io

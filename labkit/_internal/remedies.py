@@ -3,8 +3,6 @@
 A remedy is stored as an action, called its verb, and the arguments of that action.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The tokens of SQL text and the end of a statement, by the rules of PostgreSQL's psqlscan.l."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

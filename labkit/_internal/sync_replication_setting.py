@@ -1,7 +1,5 @@
 """A class that holds the values of synchronous_standby_names and synchronous_commit together."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Opening of text files that may be compressed and may be in any encoding."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import io

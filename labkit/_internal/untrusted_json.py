@@ -1,7 +1,5 @@
 """Parsing of the JSON in users' files and in their servers' responses."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

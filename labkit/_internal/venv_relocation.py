@@ -8,8 +8,6 @@ It imports only the standard library, because `import labkit` could load the ori
 and uv's `activate` fails in dash, which is /bin/sh on Debian and Ubuntu.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

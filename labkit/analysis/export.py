@@ -1,7 +1,5 @@
 """Export of a run for other tools: an HdrHistogram log, a k6 summary, and CSV tables of blocks or trials."""
 
-from __future__ import annotations
-
 import base64
 import csv
 import datetime as dt

@@ -1,7 +1,5 @@
 """Formatting of arm names, tables and sentences, shared by summaries, reports and plots."""
 
-from __future__ import annotations
-
 import html
 import textwrap
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 CONTRIBUTING.md lists the steps for a new metric.
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass, replace
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """The measured values of a run as a notebook stores them: one record for each row of `labkit.collect`."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

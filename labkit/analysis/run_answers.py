@@ -1,7 +1,5 @@
 """The summary of any run: its `Answer`, its main chart, its conclusions as sentences, and its JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import cast, get_args
 

@@ -1,7 +1,5 @@
 """The display of a run in a notebook: its summary and main chart, with the figures that `labkit.collect` reads."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -6,8 +6,6 @@ Commands only parse arguments and print results; the work is done in the other p
 Exit codes: 0 success, 1 a check failed, 2 bad usage or the command could not run, 130 Ctrl-C, 143 SIGTERM.
 """
 
-from __future__ import annotations
-
 import atexit
 import errno
 import gc

@@ -1,7 +1,5 @@
 """A papermill engine that prints a lab's headings as its progress, and reaches the kernel through Unix sockets."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

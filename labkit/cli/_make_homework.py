@@ -1,7 +1,5 @@
 """The steps of `make homework` and `make notebook-report`. Only the Makefile runs this module."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import textwrap

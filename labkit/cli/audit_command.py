@@ -1,7 +1,5 @@
 """`labkit audit`: recheck a recorded run for lost rows or read anomalies."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """`labkit balancer`: start a load balancer in front of a cluster, for manual use."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

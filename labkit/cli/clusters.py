@@ -1,7 +1,5 @@
 """Commands for a cluster as a whole: up, status, down, doctor."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime as dt

@@ -1,7 +1,5 @@
 """`labkit dataset`: create or drop the users table that experiments read."""
 
-from __future__ import annotations
-
 import click
 
 from labkit._internal.number_formatting import format_quantity

@@ -1,7 +1,5 @@
 """The checks of `labkit doctor`: whether this machine can run labkit, and how to fix what is missing."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import platform

@@ -1,7 +1,5 @@
 """Formats errors and remedies for the terminal, with each remedy as a shell command."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from labkit._internal import distribution, error_text, missing_packages, paths

@@ -1,7 +1,5 @@
 """`labkit exercise`, which sets up an exercise, and `labkit check`, which checks the solution."""
 
-from __future__ import annotations
-
 import contextlib
 import textwrap
 import traceback

@@ -1,7 +1,5 @@
 """Commands that change the primary: `failover`, `switchover` and `rejoin`."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time

@@ -1,7 +1,5 @@
 """`labkit hand-in`: write executed notebooks as one document to hand in."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """The lists in `--help`: commands grouped by purpose, experiments, and an experiment's parameters."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ nbconvert's own filter escapes every tag that it does not know, even `<p>` and `
 tags as text.
 """
 
-from __future__ import annotations
-
 import re
 
 import nh3

@@ -1,7 +1,5 @@
 """`labkit import`: turn the logs of pgbench, k6 or JMeter into a run."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import json

@@ -1,7 +1,5 @@
 """`labkit lab`: start JupyterLab on the user's copies of the notebooks."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """The private folder for the Unix sockets of a Jupyter kernel."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 

@@ -1,7 +1,5 @@
 """Jupyter kernels on private Unix sockets. On a TCP port, a kernel sends its code and output to anyone who connects."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

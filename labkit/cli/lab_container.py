@@ -3,8 +3,6 @@
 The clone is a bind mount, and holds the notebooks and runs. Embedded clusters and the home folder are on a volume.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

@@ -1,7 +1,5 @@
 """`labkit runs`, which lists the recorded runs with their results, and `labkit clean`, which deletes old runs."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import hashlib

@@ -1,7 +1,5 @@
 """Helpers for commands on clusters with an HA manager: the manager's status, and checks of the arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any

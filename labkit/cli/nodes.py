@@ -1,7 +1,5 @@
 """Commands for individual nodes: `replicas rebuild`, `replicas stop`, `replicas clean`, `logs`, `psql`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 

@@ -1,7 +1,5 @@
 """Options shared by several commands, and printing a result as text or JSON."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import re

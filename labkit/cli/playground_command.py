@@ -1,7 +1,5 @@
 """`labkit playground`: watch and break three real servers in the browser."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import click

@@ -1,7 +1,5 @@
 """`labkit.command()`: run a CLI command from a program or notebook, for tasks that have no Python function."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A JupyterLab contents manager that protects the original notebooks, and serves the manual with section anchors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

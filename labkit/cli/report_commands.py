@@ -1,7 +1,5 @@
 """Commands that read recorded runs: `labkit report`, `compare` and `export`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

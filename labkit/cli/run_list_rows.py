@@ -1,7 +1,5 @@
 """Builds a run's row for `labkit runs`, for the text table or for --json."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The rows of the sample runs in `labkit runs`. `make generated` computes them, because the analysis takes seconds."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

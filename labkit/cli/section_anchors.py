@@ -3,8 +3,6 @@
 The links use GitHub's anchors, such as `#the-kit`. JupyterLab's keep the heading's case and punctuation: `#The-kit`.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

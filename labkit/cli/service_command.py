@@ -1,7 +1,5 @@
 """`labkit service`: serve a cluster's users table over HTTP, for a browser, curl or a load generator."""
 
-from __future__ import annotations
-
 from typing import get_args
 from urllib.parse import urlencode
 

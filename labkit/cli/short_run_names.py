@@ -1,7 +1,5 @@
 """The shortest way to name a run or a file on the command line."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Callable

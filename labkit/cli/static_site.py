@@ -1,7 +1,5 @@
 """`labkit site`: write the lessons, the manual and runs as static pages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """Prints the summary of a run in the terminal, followed by the path of its report."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable, Mapping

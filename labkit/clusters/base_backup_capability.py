@@ -3,8 +3,6 @@
 The protocol takes a psycopg connection, so it cannot be in capabilities.py, which must not import psycopg.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol, runtime_checkable
 

@@ -1,7 +1,5 @@
 """Keeps the CPU limits of several nodes across a with-block that changes them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 

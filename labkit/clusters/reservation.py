@@ -17,8 +17,6 @@ These lock and marker files are stored next to a provider's clusters, for each N
 A temporary cluster is named after its run. That name is never reused, so these files are deleted with the cluster.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -6,8 +6,6 @@ If a connection string omits a keyword, libpq takes its value from the PG* envir
 meant for the user's own programs, so this module also has helpers that keep them from affecting labkit's connections.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import os

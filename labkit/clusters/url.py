@@ -1,7 +1,5 @@
 """A database's URL, in the forms that drivers and frameworks take."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit

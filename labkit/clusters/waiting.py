@@ -1,7 +1,5 @@
 """Polling for a condition, with a deadline and a timeout error that says what was awaited."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

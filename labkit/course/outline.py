@@ -1,7 +1,5 @@
 """The list of lessons, and helpers that read their notebooks. Lessons are ordered by file name."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The registry of experiments, and of the other kinds of run whose code is in this package."""
 
-from __future__ import annotations
-
 import difflib
 import importlib
 

@@ -4,8 +4,6 @@ The same folder holds runner.py, findings.py, summary.py, report.md, and the pre
 generated` writes every list of experiments from these declarations.
 """
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 from pathlib import Path

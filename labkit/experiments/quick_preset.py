@@ -1,7 +1,5 @@
 """The `quick` switch, which applies an experiment's quick.yaml. It only sets other parameters, and is not recorded."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

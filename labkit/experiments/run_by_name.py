@@ -1,7 +1,5 @@
 """`labkit.run`, which looks an experiment up by its name."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import os

@@ -21,8 +21,6 @@ half of the replicas respond. A replica that has not streamed since its restart 
 paused replay is resumed. Observed with 5.3.3; see tests/cluster/managers/test_repmgr.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 

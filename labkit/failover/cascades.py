@@ -1,7 +1,5 @@
 """Cascading replication across a change of primary: which replica keeps its upstream, and the slots that this needs."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Collection, Mapping, Sequence

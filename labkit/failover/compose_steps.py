@@ -1,7 +1,5 @@
 """The failover of a Compose project: the usual steps and rules, on servers that the user has named and configured."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Sequence
 from functools import cached_property

@@ -3,8 +3,6 @@
 Every step can be repeated, and the progress is on disk, so a second call completes an undo that was killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator, Sequence

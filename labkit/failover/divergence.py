@@ -4,8 +4,6 @@ Divergence results from manual promotions. A diverged node is recorded on disk (
 because the evidence does not last: its WAL is eventually recycled, and after fencing its files look like a replica's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The implementation of `Cluster.failover`, `Cluster.switchover` and `Cluster.rejoin`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Fencing: kill every process of a server, and make sure that it cannot restart as a primary."""
 
-from __future__ import annotations
-
 import contextlib
 
 from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess

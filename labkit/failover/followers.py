@@ -4,8 +4,6 @@ A replica that cannot follow is *left behind*: no commit on the new primary wait
 ClusterError with the reason and the suggested fixes is stored instead of being raised.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Liveness checks and client-side timeouts. A server that responds at all, even with an error, counts as alive."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

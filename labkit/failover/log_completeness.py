@@ -9,8 +9,6 @@ because PostgreSQL applies a setting before it logs the change. Such a gap is fo
   could not be written.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Mapping

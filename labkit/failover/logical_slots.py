@@ -1,7 +1,5 @@
 """Warnings about logical replication slots, which a failover does not carry over to the new primary."""
 
-from __future__ import annotations
-
 import contextlib
 
 from labkit._internal.number_formatting import join_with_and

@@ -1,7 +1,5 @@
 """Recovery of a node that does not follow the primary: an old primary, or a replica whose server has exited."""
 
-from __future__ import annotations
-
 import socket
 
 from labkit.clusters.capabilities import list_files_or_none

@@ -7,8 +7,6 @@ matching name can acknowledge commits, including one outside the cluster. The lo
 if it is complete, which log_completeness.py checks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

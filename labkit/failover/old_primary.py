@@ -1,7 +1,5 @@
 """Inspection of the failed primary: identify it, confirm that it is down, and measure the WAL that only it has."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The outcome of a failover: the commits that it lost, checked against the LSN at which the new timeline begins."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A node's own configuration in its data directory, which pg_rewind and a base backup replace with the primary's."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Mapping

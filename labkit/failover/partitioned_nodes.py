@@ -7,8 +7,6 @@ A failover that fences freezes these nodes, so that the old primary cannot commi
 A failover that does not fence only hides them, so that they keep serving their clients.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The options of a failover. Experiment parameters and the CLI import the defaults, so this module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ The files are in the cluster's folder, which `down --purge` deletes, so a new cl
 them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """The parts of a failover that depend on who configured the servers, as they are for labkit's own servers."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """The audit of a failover trial: read and store the servers' rows, and compare them with the clients' writes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -3,8 +3,6 @@
 An interrupted rejoin can be restarted, because its state is saved (progress_journal.py) before anything is changed.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Diagnosis of a cluster with several primaries: their timelines, and the commits that are unique to each."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from labkit._internal.lsn import parse_lsn

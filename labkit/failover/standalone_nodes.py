@@ -1,7 +1,5 @@
 """The nodes that take part in a failover or rejoin: every member, but no subscriber or other standalone node."""
 
-from __future__ import annotations
-
 import contextlib
 
 import psycopg

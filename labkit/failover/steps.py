@@ -9,8 +9,6 @@ Each step is logged with its duration, and raises an error if its prerequisites 
 can be restarted with a new FailoverSteps, which recovers the progress from the servers and from the journal on disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Operations on the replicas that survive a primary's failure: connect, stop WAL receivers, survey, and reattach."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 

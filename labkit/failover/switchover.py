@@ -1,7 +1,5 @@
 """A planned change of primary: a clean shutdown, which sends all WAL to the replicas, followed by a failover."""
 
-from __future__ import annotations
-
 import contextlib
 
 from labkit._internal.remedies import make_text_remedy

@@ -3,8 +3,6 @@
 The record of the failover proves nothing by itself, because users also promote and rebuild nodes without labkit.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import itertools
 import sys

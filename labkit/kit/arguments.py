@@ -1,7 +1,5 @@
 """The arguments of a load test: their validation, and the lookup of the target nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """The start and stop of a run that continues while its caller does something else."""
 
-from __future__ import annotations
-
 import contextlib
 from types import TracebackType
 from typing import ClassVar, Self

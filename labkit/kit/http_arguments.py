@@ -1,7 +1,5 @@
 """The arguments of a load test whose workload is requests to an HTTP API."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections import Counter

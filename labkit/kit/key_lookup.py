@@ -1,7 +1,5 @@
 """Looks up keys in a column of the user's own table, for `labkit.audit`. Only the matching rows are read."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

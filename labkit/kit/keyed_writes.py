@@ -1,7 +1,5 @@
 """Prepares a load of HTTP requests that have a `key` or a `sent_key`, so that `labkit.audit` can check their rows."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Sequence
 

@@ -3,8 +3,6 @@
 `load_test` comes first, followed by its steps in the order in which they run. `background_load` uses them too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools
@@ -312,11 +310,6 @@ def background_load(
     return BackgroundLoad(validate_load_test(cluster, workload, on, arguments, in_background=True))
 
 
-_COMPARISON_OPTIONS = ("rounds", "comparison", "turns_s", "repeat_disturbed")
-append_option_table(load_test, processes=None, seed=None)
-append_option_table(background_load, omitted=_COMPARISON_OPTIONS, seed=None, **_BACKGROUND_DEFAULTS)
-
-
 class BackgroundLoad(BackgroundRun):
     """A load that runs while its caller does something else; from `labkit.background_load`.
 
@@ -424,3 +417,9 @@ def _run_load_in_thread(load: PreparedLoad, p: LoadTestOptions) -> Iterator[Back
         time.sleep(max(0, measured_from_ns.result() - time.monotonic_ns()) / 1e9)
         yield job
         load.sampler.sample_now()  # Take a last sample while the connections are still open.
+
+
+# These calls evaluate the annotations of both functions, so they come after BackgroundLoad.
+_COMPARISON_OPTIONS = ("rounds", "comparison", "turns_s", "repeat_disturbed")
+append_option_table(load_test, processes=None, seed=None)
+append_option_table(background_load, omitted=_COMPARISON_OPTIONS, seed=None, **_BACKGROUND_DEFAULTS)

@@ -1,7 +1,5 @@
 """Logs in again before a load of HTTP requests, because a token may expire between loads."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Iterator, Sequence

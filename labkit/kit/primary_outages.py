@@ -1,7 +1,5 @@
 """The periods of a load in which labkit had taken the primary down, and the HTTP writes that they leave unknown."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple

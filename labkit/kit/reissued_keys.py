@@ -6,8 +6,6 @@ to another client. A gap in the ids often reveals the loss, but not always. So a
 only if its xmin precedes the promotion, or if its request was sent after the old primary had gone.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence

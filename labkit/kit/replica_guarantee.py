@@ -3,8 +3,6 @@
 If such a node lacks an acknowledged row, the backend has acknowledged it without that wait.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 
 import psycopg

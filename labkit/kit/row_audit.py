@@ -1,7 +1,5 @@
 """`labkit.audit`: check that a node has every row that a load test wrote, with "insert" or through an HTTP API."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import math

@@ -1,7 +1,5 @@
 """Waits that keep `labkit.audit` from counting rows as lost which are still on their way to the audited node."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 

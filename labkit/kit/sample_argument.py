@@ -1,7 +1,5 @@
 """The argument `sample=`: its validation, which includes one execution of each query."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`labkit.seed`: fill the users table, and prepare for load tests on it."""
 
-from __future__ import annotations
-
 import numbers
 from collections.abc import Callable
 

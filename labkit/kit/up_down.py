@@ -1,7 +1,5 @@
 """`labkit.up` and `labkit.down`: start and stop the user's clusters, with or without an HA manager."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Such a load still runs: it may be meant to demonstrate that wait, and a backend may lower synchronous_commit for itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

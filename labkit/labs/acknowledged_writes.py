@@ -1,7 +1,5 @@
 """The writes of a load that were acknowledged. A backend may also respond to a database error with status 200."""
 
-from __future__ import annotations
-
 import pandas as pd
 
 from labkit.analysis.frames.block_timeline import tabulate_block_times

@@ -1,7 +1,5 @@
 """What every execution of a lab has: its parameters, the table of what ran, and its end."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lab 2's control, which is the same fault in the other replication mode, and the comparison of their speeds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from labkit._internal.progress import print_notice

@@ -1,7 +1,5 @@
 """Reminds the student of the indexes that lab 6 has dropped, until the lab creates its own."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from typing import Any

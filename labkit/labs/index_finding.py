@@ -1,7 +1,5 @@
 """Lab 6's finding: what an index changed for the search, at each number of users."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """One execution of lab 6, which measures the search without and with an index."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The sentences of a lab's finding on a kill: the price of a quorum, and the stored kill in the other mode."""
 
-from __future__ import annotations
-
 import contextlib
 import zlib
 from typing import Literal

@@ -1,7 +1,5 @@
 """The calls of labs 1, 2, 3 and 5 that are not the kit's: their checks, their findings and their clean-up."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

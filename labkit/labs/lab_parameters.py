@@ -3,8 +3,6 @@
 A lab's cells use its variables directly, so these classes only refuse values with which a later cell would fail.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping, MutableMapping

@@ -1,7 +1,5 @@
 """The parts that make an exported lab a report: its finding, what ran, and its warnings."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Mapping, Sequence
 

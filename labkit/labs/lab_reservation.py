@@ -1,7 +1,5 @@
 """A lab's hold on the name of its cluster or Compose project, and the guard that takes down the lab's servers."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Lab 2's finding: the rows that each replication mode lost, what its commits did without a replica, and their cost."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The wait and the check that lab 2's failover by hand needs between its SQL statements."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pandas as pd

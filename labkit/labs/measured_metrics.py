@@ -1,7 +1,5 @@
 """The metrics that a lab's run has measured, and what embedded servers lack outside Linux."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from labkit._internal.number_formatting import join_with_and

@@ -1,7 +1,5 @@
 """Lab 1's parameter `node_memory`: the smallest limit with which the lab runs, and the settings that fit a limit."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 

@@ -1,7 +1,5 @@
 """The listing of lab 1's queries: what a load sends for each, and the plan of a built-in one."""
 
-from __future__ import annotations
-
 import os
 import re
 import textwrap

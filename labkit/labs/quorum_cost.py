@@ -1,7 +1,5 @@
 """The cost of synchronous replication in lab 2, from one write load during which the primary alternated both modes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A slow query cannot be measured in turns, so it gets rounds, and each round ends
 served. With a thousand users on four throttled connections, that takes far longer than the round.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from labkit.analysis.frames import compared_loads

@@ -1,7 +1,5 @@
 """The finding of a lab that moves reads to the replicas: its answer and lines, and bars before and after."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Mapping, Sequence

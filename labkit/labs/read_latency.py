@@ -1,7 +1,5 @@
 """The line on latency in the finding of the reads: its change, and the part of labkit's own queues."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The moves of reads that some named runs have measured: a query on the primary alone, and on the replicas."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The answer holds only significant changes. The finding's lines give the others, with their confidence intervals.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

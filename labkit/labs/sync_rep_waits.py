@@ -1,7 +1,5 @@
 """The evidence in a stored run that commits waited for a synchronous replica before a kill: its wait events."""
 
-from __future__ import annotations
-
 import pandas as pd
 
 from labkit.results.schema.events import UserOperation

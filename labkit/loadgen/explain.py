@@ -4,8 +4,6 @@ Executions come in pairs, one on each server. Each execution is followed by the 
 so shows the speed of the machine. All settings use SET LOCAL, so none leaks to other clients of a connection pooler.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -3,8 +3,6 @@
 The servers' state is saved before the adoption, so that it can be restored.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

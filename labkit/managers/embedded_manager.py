@@ -3,8 +3,6 @@
 To *adopt* a cluster means to put its existing servers under a manager's control.
 """
 
-from __future__ import annotations
-
 import sys
 from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager, suppress

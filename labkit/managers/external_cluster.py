@@ -3,8 +3,6 @@
 labkit only queries these servers, and writes to nothing but its own scratch table.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Failure detection as in an HA manager: poll the primary, and confirm a failure with a second, new connection."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

@@ -4,8 +4,6 @@ The commands and their output may contain secrets. Both are printed to standard 
 appears in a stored run, a report or an error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

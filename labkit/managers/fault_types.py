@@ -1,7 +1,5 @@
 """The name and size of a fault under an HA manager, and whether a manager supports it. No I/O."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

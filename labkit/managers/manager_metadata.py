@@ -3,8 +3,6 @@
 Parameter validation reads this module, so it must not import psycopg, docker or the managers themselves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal, get_args

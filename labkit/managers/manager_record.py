@@ -3,8 +3,6 @@
 `down --purge` deletes the record together with the folder.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace

@@ -1,7 +1,5 @@
 """Checks of the parameter `through`: the URI of a proxy or other single address in front of attached servers."""
 
-from __future__ import annotations
-
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 

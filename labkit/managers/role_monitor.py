@@ -5,8 +5,6 @@ for a replica that does not follow yet. The load generator's clients cannot show
 because they hang on the old primary until their own timeouts expire.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

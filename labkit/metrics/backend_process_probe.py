@@ -1,7 +1,5 @@
 """The probe of a backend that runs as the user's own process, such as one that an IDE has started."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

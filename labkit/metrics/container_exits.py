@@ -1,7 +1,5 @@
 """Recording of the containers that exit or run out of memory during a run."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The probe of a Compose project's container that is not a node, such as the backend."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 

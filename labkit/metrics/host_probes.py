@@ -1,7 +1,5 @@
 """Probes of the host machine and of labkit's own processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -7,8 +7,6 @@ the same samples. The age of WAL from before the first sample comes from `Cluste
 from the primary has no lag.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import time

@@ -4,8 +4,6 @@ Docker timestamps each line of a container's log. A log file is polled instead, 
 within one poll, whatever log_line_prefix and log_timezone are. A timestamp in the prefix then refines that time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import os

@@ -4,8 +4,6 @@ The load is the rate of a counter, the sum of the tasks' CPU time and run-queue 
 it does not lag, and leaves out tasks that wait for the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The interface between the sampler and its probes."""
 
-from __future__ import annotations
-
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Iterator, Mapping

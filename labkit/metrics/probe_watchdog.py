@@ -4,8 +4,6 @@ A probe's timeout counts from the node's last response, which may be one on a ne
 which the sampler's own event loop did not run. A frozen node therefore always times out, also after a late reading.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

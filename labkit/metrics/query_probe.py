@@ -1,7 +1,5 @@
 """Sampling of the user's own queries. Each has a thread and a connection, so a slow query delays nothing else."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

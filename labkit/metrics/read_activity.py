@@ -4,8 +4,6 @@ Table scans alone would mislead: an idle session reports its scans up to 10 s la
 also scan tables. Client activity alone would include health checks. Reads therefore need both.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 # User relations have OIDs from 16384. pg_stat_database has the column `sessions` from PostgreSQL 14.

@@ -1,7 +1,5 @@
 """The log of a sampler's failed readings."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -6,8 +6,6 @@ Samples are due at a fixed interval, and at the start and end of each block (one
 times are called ticks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import contextlib

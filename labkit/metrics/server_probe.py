@@ -5,8 +5,6 @@ the size of pg_wal from pg_ls_waldir(). The server's provider measures CPU, memo
 directory. Without /proc/PID/io, the I/O of an embedded server comes from pg_stat_io.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math

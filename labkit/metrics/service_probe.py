@@ -1,7 +1,5 @@
 """The probe that reads connection pool metrics from the HTTP service's /metrics endpoint."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """The log of the server settings that change while a run is sampled."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from labkit._internal.error_text import escape_control_characters

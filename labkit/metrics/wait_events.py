@@ -3,8 +3,6 @@
 Each node has its own thread and connection, so an unresponsive node loses only its own samples.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Deletion of old runs."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import re

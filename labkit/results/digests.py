@@ -1,7 +1,5 @@
 """SHA-256 digests that verify recorded data: whole files, the lines of an append-only file, and run.json itself."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The mapping from an event's `kind` to its class, built from the table of failover steps and the schema."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from labkit.results import failover_steps

@@ -5,8 +5,6 @@ table. To add a step, add an entry to FAILOVER or TRIAL, and a method of the sam
 FailoverTrialSteps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ Lines are written unbuffered, so killing labkit loses none. A request without a 
 connection or was still in flight, so its outcome is unknown. No headers or bodies are stored, only keys.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

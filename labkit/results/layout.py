@@ -1,7 +1,5 @@
 """The layout of a run directory: every folder name, file name and suffix. docs/run_format.md describes the files."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """Resolution of a run's name to its directory, and the errors for unknown names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

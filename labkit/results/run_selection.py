@@ -5,8 +5,6 @@ In this module, `latest` skips runs that have no results. The CLI commands use `
 an older run in place of one that crashed.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from pathlib import Path

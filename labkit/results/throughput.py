@@ -5,8 +5,6 @@ response is therefore spread over the time in which the server worked on it. Tha
 a queued request has not been served, and counting its wait gives a throughput above the server's capacity.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Typical user programs, with labkit installed from its wheel. `.ci/installed` runs these."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import subprocess

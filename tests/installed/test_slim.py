@@ -1,7 +1,5 @@
 """postgres-labkit-slim without its extra. `.ci/installed` runs this."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

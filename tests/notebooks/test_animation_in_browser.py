@@ -1,7 +1,5 @@
 """The cluster animation in a real browser, with synthetic frames."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """How notebooks handle their parameter cell, cells run out of order, and invalid or disturbed runs."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

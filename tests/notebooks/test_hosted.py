@@ -4,8 +4,6 @@ Lessons run as root (Colab) and as an ordinary user (Binder); without root, as t
 experiment is tested on real servers elsewhere is rendered from a recorded run.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A student's first minutes in a real JupyterLab, by clicking."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import nbformat

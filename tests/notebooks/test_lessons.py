@@ -1,7 +1,5 @@
 """Behaviour shared by all lessons: parameter precedence, guesses, inconclusive runs and on-demand sections."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The live view, in a kernel as JupyterLab starts it: one figure that is updated in place."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools

@@ -1,7 +1,5 @@
 """Conventions for every notebook. `make check` runs this file by itself."""
 
-from __future__ import annotations
-
 import ast
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Errors in executed notebooks: a LabkitError is brief in the saved notebook, and reaches the CLI with all fields."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`labkit.playground()` in a real kernel, with this test in the place of the widget's view."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

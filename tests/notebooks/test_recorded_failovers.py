@@ -1,7 +1,5 @@
 """The failover notebooks on the sample runs that ship with labkit. No server is started."""
 
-from __future__ import annotations
-
 import json
 
 import pandas as pd

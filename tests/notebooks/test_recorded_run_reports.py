@@ -1,7 +1,5 @@
 """Notebooks executed on recorded runs, by papermill and by labkit, without a server."""
 
-from __future__ import annotations
-
 import csv
 import re
 import subprocess

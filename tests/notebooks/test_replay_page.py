@@ -1,7 +1,5 @@
 """The failover replay in a report, tested in a browser: offline use, the slider and trial selection."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The HTML report's layout and controls, in a real browser."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

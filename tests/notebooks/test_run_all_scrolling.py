@@ -1,7 +1,5 @@
 """What a student sees after Run All, in a real JupyterLab."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import nbformat

@@ -1,7 +1,5 @@
 """`labkit run` end to end on real servers, including SIGTERM and a full disk."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """`labkit run failover` end to end: its report, a refused promotion, and Ctrl-C."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The class site: every page is opened from disk in a browser, at phone and desktop widths."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -3,8 +3,6 @@
 This is only an imitation: paths and third-party packages behave as on this system.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import importlib

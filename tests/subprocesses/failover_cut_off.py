@@ -5,8 +5,6 @@ The signal arrives in the middle of the step: the call that PLACES names is made
 signals itself.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

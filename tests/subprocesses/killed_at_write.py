@@ -3,8 +3,6 @@
 The kill comes just before a file is renamed into place. Truncating a file in place is an error (exit status 3).
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

@@ -3,8 +3,6 @@
 The generator imports this module, so it imports neither pytest nor pandas. Tests use `steady` of loads.py.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The first part of the path selects the response: `/right`, `/closing` (closes th
 `/other` (another user than the one asked for), `/changed` (the right id, a wrong name), `/busy` (503), `/absent` (404).
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

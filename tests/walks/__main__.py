@@ -1,7 +1,5 @@
 """Run random walks. Print the log of each that breaks a rule, and finally the shortest walk for each rule."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Run labkit commands in forked processes; before a chosen side effect, kill the command or restart a node."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -1,7 +1,5 @@
 """Invariants that are checked after every step and after the final repair. The first violation ends a walk."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

@@ -1,7 +1,5 @@
 """Walks in several processes, each with servers and ports of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The steps of a walk, faults and user commands alike: each has a name, a precondition and an action."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Generate a random walk, replay one from its step names, and shrink one that breaks a rule."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace

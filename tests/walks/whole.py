@@ -1,7 +1,5 @@
 """Repair a cluster after a walk as an operator would: undo the faults, then follow labkit's advice."""
 
-from __future__ import annotations
-
 import contextlib
 
 from labkit.clusters import sql

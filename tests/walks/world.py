@@ -1,7 +1,5 @@
 """The cluster under test in a walk: its servers, its clients, and the labkit commands run so far."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

@@ -1,7 +1,5 @@
 """Clients that keep committing on any node that accepts writes, and the write log of their acknowledged commits."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Masks secrets whose values labkit knows, such as a cluster's password, wherever they appear."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

@@ -4,8 +4,6 @@ The same label can precede a secret (`pass=hunter2`), a measurement (`pass=9871 
 or the rest of a sentence ("The secret: use an index").
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds the labels that announce a secret in a notebook. A label is a name and a separator, such as `password = `."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

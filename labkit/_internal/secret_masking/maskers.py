@@ -1,7 +1,5 @@
 """One masking function for each kind of text. Each selects its lists from `rules`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

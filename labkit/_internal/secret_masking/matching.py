@@ -1,7 +1,5 @@
 """What a masking rule is, and how a list of rules is applied to a text."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass

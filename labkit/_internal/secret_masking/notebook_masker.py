@@ -1,7 +1,5 @@
 """Masks a notebook's secrets in text and code, for `labkit hand-in` and `labkit.collect`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from urllib.parse import unquote

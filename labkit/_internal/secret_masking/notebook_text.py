@@ -8,8 +8,6 @@ A secret is marked by one of:
 - a table's column or row: `table_layouts` splits the text, and `table_cells` judges the cells.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import NamedTuple

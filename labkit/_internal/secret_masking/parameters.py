@@ -3,8 +3,6 @@
 All text in one of SECRET_PARAMETERS is secret, because a backend may give its password field any name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -7,8 +7,6 @@ A syntax can be in several lists with different patterns, because the text decid
 harm a needless mask does.
 """
 
-from __future__ import annotations
-
 from labkit._internal.secret_masking.matching import Rule, RuleSet
 from labkit._internal.secret_masking.vocabulary import COMMAND_WORD, NOTEBOOK_WORD, PARAMETER_WORD, SECRET_WORD
 

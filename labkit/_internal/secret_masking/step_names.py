@@ -1,7 +1,5 @@
 """Distinguishes a step's name from a secret in the label of an imported request, such as "Reset password: step1"."""
 
-from __future__ import annotations
-
 import re
 
 _STEP_WORD = re.compile(

@@ -1,7 +1,5 @@
 """Finds the cells of a table that the name of their column or row marks as secret."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Splits printed text into the cells of tables. Every layout is tried, so a line can be part of several tables."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Distinguishes a secret in a notebook from a measurement, a placeholder or an ordinary word, by its value."""
 
-from __future__ import annotations
-
 import re
 
 from labkit._internal.secret_masking.vocabulary import is_measurement_name, is_secret_name, is_unambiguous_name

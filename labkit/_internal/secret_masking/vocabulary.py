@@ -1,7 +1,5 @@
 """The names that mark a secret. A `…_WORD` is a part of a regular expression, from which the rules are built."""
 
-from __future__ import annotations
-
 import re
 
 SECRET_PARAMETERS = ("basic_auth", "login_json", "register_json")

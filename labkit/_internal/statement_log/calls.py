@@ -1,7 +1,5 @@
 """Joins each logged statement with its parameters and duration, which PostgreSQL logs in later entries."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator

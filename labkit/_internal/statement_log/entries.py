@@ -1,7 +1,5 @@
 """Parses the entries of PostgreSQL's three log formats: csvlog, jsonlog and stderr."""
 
-from __future__ import annotations
-
 import csv
 import itertools
 import math

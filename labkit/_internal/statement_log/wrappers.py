@@ -5,8 +5,6 @@ Messages that a collector has split into lines and interleaved with other output
 JSON records may be one per line, indented, or in an array of any size.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

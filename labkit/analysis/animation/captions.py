@@ -1,7 +1,5 @@
 """The captions of a server in the animated cluster diagram, for the live playground and for failover replays."""
 
-from __future__ import annotations
-
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.animation.frame import (
     Frame,

@@ -13,8 +13,6 @@ has to allow the script. `mount` has two more options: `fill: true` makes the di
 `lessonHref(link)` maps the lesson link of a playground goal to a URL or null.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

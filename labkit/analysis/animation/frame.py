@@ -1,7 +1,5 @@
 """The data of one animation frame. Every string is displayed as text, never as HTML."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The data of one recorded failover, in the same form for all experiments. Times are ns since the run's epoch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -10,8 +10,6 @@ real failover, in which the primary stops before the replicas are queried. Three
 The bounds on LSNs are computed separately for each primary, over the rows that it acknowledged.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The text of a replay: the sentences for each moment, the event marks, and a note on the data's precision."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from labkit._internal.number_formatting import format_duration, format_quantity, join_with_and

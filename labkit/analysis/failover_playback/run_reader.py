@@ -1,7 +1,5 @@
 """Readers that build a FailoverRecord from each kind of run, using as much detail as the run has stored."""
 
-from __future__ import annotations
-
 import bisect
 import dataclasses
 import itertools

@@ -4,8 +4,6 @@ Near an event such as a fault or a promotion, every sample of the WAL positions 
 few samples do.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections.abc import Callable, Sequence

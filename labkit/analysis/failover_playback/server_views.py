@@ -1,7 +1,5 @@
 """The state of each server at one moment of a recorded failover, in the form that the animation draws."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 

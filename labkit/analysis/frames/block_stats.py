@@ -1,7 +1,5 @@
 """Per-block statistics, for experiments that vary the load from block to block."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 

@@ -1,7 +1,5 @@
 """The measured blocks and the faults of a run on a common time axis, with the same columns for every experiment."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The request figures and the nodes' resource usage of one workload and arm, in one run or in repetitions."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

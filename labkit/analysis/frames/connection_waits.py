@@ -1,7 +1,5 @@
 """The part of latency that requests spend waiting for one of the load generator's connections, in bounded memory."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The containers of a Compose project that are not nodes: which of them charts show, and in which colour."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Collection, Sequence

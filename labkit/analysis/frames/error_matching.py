@@ -3,8 +3,6 @@
 The log also has the errors of other clients, such as a health check that logs in with a missing role.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

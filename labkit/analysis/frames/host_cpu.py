@@ -1,7 +1,5 @@
 """CPU usage on the machine that ran labkit, and warnings about other programs that disturbed the measurement."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """DataFrames of a load that runs through the HTTP service: latency breakdown, connection pools and CPU per request."""
 
-from __future__ import annotations
-
 from typing import Any, Literal, get_args
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Throughput measured by alternating between the arms in short time slices, which run.json calls turns."""
 
-from __future__ import annotations
-
 import pandas as pd
 
 from labkit._internal.names import shorten_arm_name

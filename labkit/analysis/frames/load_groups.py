@@ -1,7 +1,5 @@
 """Which loads of some titled runs are shown side by side, and the frame of their figures."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The trials of a managed-failover run as a DataFrame: outage, failover phases, data loss and split brain."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from typing import Any, get_args

@@ -1,7 +1,5 @@
 """The lines of a metric over time. This module selects them; the HTML and matplotlib renderers only draw them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

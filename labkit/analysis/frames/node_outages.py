@@ -11,8 +11,6 @@ If a load follows a failover, the old primary's outage ends with the first respo
 node under load from then on.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import Counter

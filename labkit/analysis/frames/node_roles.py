@@ -1,7 +1,5 @@
 """The roles that each node had during a load, as chart legends show them."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Sampled metrics in wide format: one row per node and second, on the time axis of `per_second`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

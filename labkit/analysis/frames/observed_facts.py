@@ -1,7 +1,5 @@
 """The observed facts that precede an inferred limit: exits, killed processes, server errors and exhausted ports."""
 
-from __future__ import annotations
-
 import bisect
 import math
 import re

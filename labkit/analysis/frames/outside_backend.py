@@ -1,7 +1,5 @@
 """What a run has recorded about the backends of an API, above all those outside the Compose project."""
 
-from __future__ import annotations
-
 from labkit.results.checkers.offered_load import has_too_many_errors
 from labkit.results.schema import LoadBlock, OutsideBackend
 from labkit.results.store import Run

@@ -1,7 +1,5 @@
 """Decorators that cache results per Run object, because a report requests the same frames many times."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Concatenate, cast

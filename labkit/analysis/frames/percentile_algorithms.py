@@ -6,8 +6,6 @@ Theoretical Computer Science 12 (1980). A value's bucket is the upper 18 bits of
 order of non-negative numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

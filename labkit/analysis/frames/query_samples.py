@@ -1,7 +1,5 @@
 """The samples of the user's own queries, as tables and as lines over time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any, NamedTuple
 

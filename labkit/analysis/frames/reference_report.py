@@ -3,8 +3,6 @@
 They are stored in data/reference/original_report.csv, and labkit's runs are compared with them.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 

@@ -1,7 +1,5 @@
 """Throughput, error and latency statistics of a run's requests, by arm, block, script and second."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any

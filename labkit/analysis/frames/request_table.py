@@ -3,8 +3,6 @@
 Each kind of block has its own rule for which requests are measured. This module applies the same rules as the reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

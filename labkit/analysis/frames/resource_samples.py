@@ -1,7 +1,5 @@
 """Sampled resource metrics as DataFrames. Gauges are unchanged; counters become rates within each block."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The trials of a `routing` run as a DataFrame: how each fault affected each routing method (route)."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 

@@ -1,7 +1,5 @@
 """Helpers to iterate over and filter DataFrame rows, and to group items by a key."""
 
-from __future__ import annotations
-
 import functools
 from collections import namedtuple
 from collections.abc import Callable, Iterable, Iterator

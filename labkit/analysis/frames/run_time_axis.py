@@ -1,7 +1,5 @@
 """Conversion of times on a run's clock to the time axis of `per_second`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -4,8 +4,6 @@ Utilization suggests a cause, and does not prove it. So a conclusion says "proba
 statistics/bottleneck.py have decided. "unknown" is better than a wrong cause.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 A search without a hit reads only the index and no table row, so its results must be marked as such.
 """
 
-from __future__ import annotations
-
 import pandas as pd
 
 from labkit._internal.names import SEARCH_USERS

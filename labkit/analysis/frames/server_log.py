@@ -1,7 +1,5 @@
 """The servers' log entries of a run, on the time axis of `per_second`."""
 
-from __future__ import annotations
-
 import warnings
 
 import pandas as pd

@@ -1,7 +1,5 @@
 """When each node served a load, and when a load on the primary moved to a new primary, according to its requests."""
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The pauses of a load generator, as after Ctrl-Z or a laptop's sleep, which can pass for the servers' latency."""
 
-from __future__ import annotations
-
 from labkit._internal.names import shorten_arm_name
 from labkit._internal.number_formatting import format_duration
 from labkit.analysis.frames.row_helpers import group_by

@@ -1,7 +1,5 @@
 """Diagnostics of a load run: resource utilisation, Little's law, backlogs and validity checks."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Charts that compare the arms of a load test: the throughput of each arm, and the relative changes between arms."""
 
-from __future__ import annotations
-
 import pandas as pd
 
 from labkit._internal.number_formatting import finite_or_none

@@ -1,7 +1,5 @@
 """Bar charts with plain or stacked bars, and a chart that splits one duration into phases."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

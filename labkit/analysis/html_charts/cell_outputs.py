@@ -1,7 +1,5 @@
 """Convert a chart to a notebook's outputs: images for figures, and plain HTML for tables and text."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import cast

@@ -1,7 +1,5 @@
 """A chart of the relative changes in a run's summary, each with its 95 % confidence interval and a dot per round."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Stacked bars of who used the machine's cores during each load."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

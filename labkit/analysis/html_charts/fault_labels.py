@@ -1,7 +1,5 @@
 """The labels and colours of the lines that mark faults and other operations in charts over time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from labkit._internal.faults import FAULT_TYPES, NODE_FAULTS

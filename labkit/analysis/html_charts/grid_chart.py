@@ -1,7 +1,5 @@
 """A chart in the form of a table with coloured cells."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

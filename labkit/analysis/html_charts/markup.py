@@ -1,7 +1,5 @@
 """The Chart base class, colours and HTML helpers. Any string that is not Markup is escaped."""
 
-from __future__ import annotations
-
 import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Notebook cell outputs that stay readable in exports that strip styles and scripts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Time-series charts of a load's metrics, with the arms or two runs side by side on shared axes."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Sequence
 from dataclasses import replace

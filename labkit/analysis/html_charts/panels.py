@@ -1,7 +1,5 @@
 """Small plots side by side on shared axes, and CSS-only tabs that switch between charts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Chart axes: the mapping of values to positions, and the choice of ticks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

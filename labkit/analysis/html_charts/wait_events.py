@@ -1,7 +1,5 @@
 """A report's chart of wait events: active sessions stacked by event, and a sentence on the main wait of each arm."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from markupsafe import Markup

@@ -3,8 +3,6 @@
 The data is drawn as SVG, which stretches to the page's width. Labels are HTML, so their font size stays the same.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The tables and the validity check for the report of a load test."""
 
-from __future__ import annotations
-
 import math
 
 import pandas as pd

@@ -1,7 +1,5 @@
 """The summary of a load test: its throughput and latency, or how its targets differ."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Charts as PNG images, drawn by matplotlib. Unlike a chart's HTML, an image survives every export of a notebook."""
 
-from __future__ import annotations
-
 import base64
 import io
 import itertools

@@ -1,7 +1,5 @@
 """`plots.cpu_shares`: the stacked bars of CPU use as a matplotlib figure."""
 
-from __future__ import annotations
-
 import math
 
 from matplotlib.figure import Figure

@@ -1,7 +1,5 @@
 """The legend and axis labels of Axes into which several runs, and the user, may have drawn."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 from weakref import WeakKeyDictionary

@@ -1,7 +1,5 @@
 """Metrics of runs over time, as one matplotlib figure: a row for each metric and a column for each run."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

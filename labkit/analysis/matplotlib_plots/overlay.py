@@ -1,7 +1,5 @@
 """Drawing into Axes that may hold other plots: limits that hide nothing, unused colours, and one legend for all."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """A grid of matplotlib panels: a column per arm or run, with a shared y axis, and a row per workload."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Mapping, Sequence

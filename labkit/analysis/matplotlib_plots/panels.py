@@ -1,7 +1,5 @@
 """The predefined panels for `labkit.plots.beside`: throughput, latency, resource usage and replication lag."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Any

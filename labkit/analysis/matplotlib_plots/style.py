@@ -1,7 +1,5 @@
 """The colours, line styles and helpers that all matplotlib figures share, and their Figure subclass."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import math

@@ -1,7 +1,5 @@
 """Summary figures: the throughput of each arm, and relative differences with confidence intervals."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

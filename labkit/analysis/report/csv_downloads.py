@@ -1,7 +1,5 @@
 """A run's tables as CSV files, embedded in the report as data: URLs."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Sequence
 from dataclasses import dataclass

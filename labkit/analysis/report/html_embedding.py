@@ -3,8 +3,6 @@
 Figures are inlined, because a browser shows the tooltips (`<title>`) of an inline SVG but not those of an image.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

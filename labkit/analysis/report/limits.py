@@ -1,7 +1,5 @@
 """The part of a report that shows what limited throughput: the bars of CPU use, and a sentence for each load."""
 
-from __future__ import annotations
-
 from markupsafe import Markup
 
 from labkit._internal.names import LOAD_TEST

@@ -1,7 +1,5 @@
 """Escaping of plain text for Markdown as GitHub renders it."""
 
-from __future__ import annotations
-
 import re
 
 _SYNTAX = re.compile(r"[\\`*|$~\[\]<]|(?<![^\W_])_|_(?![^\W_])|&(?=#?\w+;)|^ *[#>]|^ *[-+=](?!\w)|#$|^ *\d+[.)](?!\S)")

@@ -1,7 +1,5 @@
 """Reads and writes notebooks as plain JSON, because importing nbformat takes longer than rendering a report."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

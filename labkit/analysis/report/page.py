@@ -1,7 +1,5 @@
 """The HTML page of a report: the summary, the main metrics over time, then the notebook's sections, collapsed."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

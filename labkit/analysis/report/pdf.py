@@ -1,7 +1,5 @@
 """Prints a report to PDF with a locally installed Chromium, Chrome or Edge."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Writes the report of a run or a comparison: one HTML file that begins with the summary and works offline."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 from collections.abc import Sequence

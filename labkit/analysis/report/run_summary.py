@@ -1,7 +1,5 @@
 """The protocols for an experiment's `findings` and `summary` modules, and the run summary that is built from them."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol, runtime_checkable
 
 import pandas as pd

@@ -1,7 +1,5 @@
 """Renders the cells of an executed notebook as HTML, split into sections at the `## ` headings."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Callable

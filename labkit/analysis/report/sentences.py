@@ -1,7 +1,5 @@
 """The conclusion of a comparison as sentences, for notebooks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from labkit.analysis.formatting import SentenceList

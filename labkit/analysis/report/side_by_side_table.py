@@ -1,7 +1,5 @@
 """The table of requests and resource usage before and after, with the changes and notes on how to read them."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence

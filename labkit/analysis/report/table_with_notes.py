@@ -1,7 +1,5 @@
 """The DataFrame that `tables.side_by_side` returns, and its forms as text, HTML, Markdown and LaTeX."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

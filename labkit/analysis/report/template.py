@@ -3,8 +3,6 @@
 No Jupyter kernel is used: it is slow to start, and other users of the machine could read its ports.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import io

@@ -5,8 +5,6 @@ them is too narrow (A. M. Law, "Simulation Modeling and Analysis", chapter 9). T
 segment is cut further into slices. `python -m benchmarks.pieces` measures the resulting coverage.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import numpy.typing as npt
 

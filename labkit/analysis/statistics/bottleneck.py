@@ -28,8 +28,6 @@ wrong verdicts rare, at the cost of statistical power. `tests/unit/analysis/test
   of runs, and the absence of a 10 % gain is confirmed in 81, 13 and 3 %.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, get_args

@@ -1,7 +1,5 @@
 """The change of a figure from a baseline to a candidate, with its confidence interval. Every estimator returns one."""
 
-from __future__ import annotations
-
 import math
 from enum import Enum
 from typing import Any, Literal, NamedTuple

@@ -9,8 +9,6 @@ their requests, without pairing; see `intervals.pooled_unpaired_ratio`.
 Runs are compared in two groups: A is the baseline, and B the candidate.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable, Mapping, Sequence

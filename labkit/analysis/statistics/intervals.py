@@ -8,8 +8,6 @@ values, whose zero variance says nothing about the uncertainty. docs/statistics.
 Functions that accept arrays take one sample, or several samples along the last axis.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

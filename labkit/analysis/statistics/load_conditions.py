@@ -1,7 +1,5 @@
 """The conditions that repetitions of a workload must share: its scripts, and every option that shapes its load."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from labkit._internal.number_formatting import format_quantity

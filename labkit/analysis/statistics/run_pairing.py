@@ -4,8 +4,6 @@
 for a row, and computes its own confidence interval.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

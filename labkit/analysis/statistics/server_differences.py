@@ -1,7 +1,5 @@
 """How the servers of baseline and candidate runs differ: version, settings, indexes, TLS and scripts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

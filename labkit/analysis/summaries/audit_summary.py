@@ -1,7 +1,5 @@
 """Puts the result of a load's stored audits at the start of its summary."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from labkit._internal.number_formatting import format_quantity

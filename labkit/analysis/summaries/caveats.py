@@ -1,7 +1,5 @@
 """Warnings that make a run's result less trustworthy, such as shared CPU or a saturated load generator."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

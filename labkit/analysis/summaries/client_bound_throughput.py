@@ -3,8 +3,6 @@
 Imported runs need this, because they do not record their offered load.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 It is based on EXPLAIN (ANALYZE, BUFFERS). A cause is named only if the plans, page counts and timings show it.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics

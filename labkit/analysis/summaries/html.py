@@ -1,7 +1,5 @@
 """HTML rendering of a run's summary (an `Answer` object), for the top of a report and for notebooks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Sentences on a change of latency between two arms: how much is waiting, and whether uneven queues caused that."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

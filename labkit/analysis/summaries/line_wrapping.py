@@ -1,7 +1,5 @@
 """Wrapping and truncation of text to the width of a terminal."""
 
-from __future__ import annotations
-
 import textwrap
 
 TERMINAL_WIDTH = 100

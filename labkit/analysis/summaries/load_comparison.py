@@ -3,8 +3,6 @@
 The table `side_by_side`, the labs' bars and lab 4's finding only format these objects.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

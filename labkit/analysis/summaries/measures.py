@@ -1,7 +1,5 @@
 """The values of `KeyFigure.measure` that consist of a name and a unit, such as `p99, ms`."""
 
-from __future__ import annotations
-
 _UNITS: dict[str, str] = {}
 
 

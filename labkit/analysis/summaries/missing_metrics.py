@@ -1,7 +1,5 @@
 """The warnings about missing figures: a reading failed, or a running node has too few samples."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from labkit._internal.number_formatting import join_with_and

@@ -1,7 +1,5 @@
 """Changes between two arms measured in paired rounds, and the conclusion that their confidence intervals support."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

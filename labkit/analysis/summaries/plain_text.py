@@ -1,7 +1,5 @@
 """Plain-text rendering of a run's summary (an `Answer` object), for terminals."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 

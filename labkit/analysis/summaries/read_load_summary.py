@@ -1,7 +1,5 @@
 """The parts that the summaries of all read-load experiments share."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Sentences on a move of reads to the replicas, which the main report and the findings of labs 1 and 4 share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from labkit._internal.number_formatting import format_abs_percent, format_number, format_relative_change, join_with_and

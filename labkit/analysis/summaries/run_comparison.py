@@ -1,7 +1,5 @@
 """The summary of `labkit compare`: whether the candidate runs (B) differ from the baseline runs (A)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Conditions are not warnings, because a user usually chose them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from labkit._internal.number_formatting import MIB, join_with_and

@@ -1,7 +1,5 @@
 """The warnings and conditions of several runs, each once, with the runs that it concerns."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple

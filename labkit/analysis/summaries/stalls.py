@@ -3,8 +3,6 @@
 In a closed loop, a stall delays only one request of each virtual user, so the latency percentiles do not show it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """DataFrames as text for a terminal. A table that is too wide is split into sub-tables that repeat the index."""
 
-from __future__ import annotations
-
 import itertools
 import textwrap
 from collections.abc import Sequence

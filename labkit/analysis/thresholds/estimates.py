@@ -4,8 +4,6 @@ The functions are pure and take one value per round. If no interval can be compu
 range, such as 0 to infinity. `python -m benchmarks.verdicts` measures the intervals' coverage.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

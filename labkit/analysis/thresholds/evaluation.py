@@ -1,7 +1,5 @@
 """Evaluation of thresholds. The confidence interval decides the verdict: `held`, `broken` or `cannot tell`."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterator, Mapping, Sequence

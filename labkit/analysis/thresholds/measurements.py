@@ -1,7 +1,5 @@
 """The value and confidence interval of a threshold's metric, computed from the blocks or trials of runs."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The parser for thresholds of the form `[NAMES:] METRIC COMPARISON NUMBER [UNIT]`. It does not import pandas."""
 
-from __future__ import annotations
-
 import difflib
 import math
 import operator

@@ -1,7 +1,5 @@
 """The results of evaluating thresholds, with output as a DataFrame, terminal text, JSON and JUnit XML."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The targets of thresholds (a workload on an arm, or one kind of trial), and a check for unmatched thresholds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Confidence intervals of latencies that depend on a timeout, whose waiting time is only a lower bound."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Parsing of a server's log, and the settings that keep its messages from reaching labkit."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import functools

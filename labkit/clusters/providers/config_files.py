@@ -3,8 +3,6 @@
 configs/postgresql/node.sh renders the files for a container by the same rules as this module does for a process.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

@@ -4,8 +4,6 @@ This module imports neither psycopg nor docker. A test checks that each provider
 are declared here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Changing the `settings` of an existing cluster, all or nothing."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Sequence
 

@@ -1,7 +1,5 @@
 """The privileges that let labkit_app create its own tables, and labkit_replication synchronize failover slots."""
 
-from __future__ import annotations
-
 import contextlib
 
 from labkit.clusters import sql

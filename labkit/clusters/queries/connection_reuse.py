@@ -4,8 +4,6 @@ Connections are reused only inside a `with reuse_connections()` block, by the th
 must leave no session state behind, such as a SET or a lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar

@@ -4,8 +4,6 @@ The server reads each column in every order that may fit, and COPY gets the chos
 DateStyle for COPY would not do, because it would apply to all columns, and to the table's triggers.
 """
 
-from __future__ import annotations
-
 import bisect
 import datetime as dt
 import re

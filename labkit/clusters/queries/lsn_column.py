@@ -4,8 +4,6 @@ The dtype `object` is not enough: pandas 3 converts such a column to text before
 builds an index, and `0/FFF8000` would then follow `0/10004000`.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable, Iterable, Sequence

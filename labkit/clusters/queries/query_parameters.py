@@ -4,8 +4,6 @@ psycopg sends an int64 as a bigint, which PostgreSQL does not cast to the intege
 It sends a small Python int as a smallint, with which `%s * %s` overflows. Neither type suits every statement.
 """
 
-from __future__ import annotations
-
 import numbers
 from collections.abc import Mapping
 from typing import Any, Self

@@ -1,7 +1,5 @@
 """Decides how the SQL text of `Node.sql` is sent: as one transaction, statement by statement, or not at all."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

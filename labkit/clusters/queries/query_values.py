@@ -1,7 +1,5 @@
 """The Python values that `Node.sql` returns, where psycopg's own would fail, sort wrongly or not suit pandas."""
 
-from __future__ import annotations
-
 import math
 import numbers
 import operator

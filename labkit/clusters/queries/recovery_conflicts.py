@@ -3,8 +3,6 @@
 With a low max_standby_streaming_delay, replay cancels any query with an old snapshot, even one that reads no table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Self

@@ -1,7 +1,5 @@
 """The sequences of serial and identity columns, which COPY does not advance if it is given the columns' values."""
 
-from __future__ import annotations
-
 from psycopg import errors, sql
 
 from labkit._internal.remedies import make_text_remedy

@@ -4,8 +4,6 @@ The patterns match `Statement.tokens`. A transaction that stays open is found be
 would have committed the earlier transactions of the same text.
 """
 
-from __future__ import annotations
-
 import re
 
 from labkit.clusters.queries.query_text import Statement

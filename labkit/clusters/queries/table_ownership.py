@@ -8,8 +8,6 @@ of the rows that the job needs. Advisory locks are not replicated, so the job ta
 become the primary. A lock on a replica survives that replica's promotion.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import threading

@@ -5,8 +5,6 @@ would use the same folder and overwrite the primary's files. PostgreSQL has no s
 the statement, so labkit checks the SQL that it sends. Only a superuser can create a tablespace.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Self
 

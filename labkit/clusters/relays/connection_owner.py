@@ -1,7 +1,5 @@
 """Identification of the node that opened a local TCP connection, by the working directory of the client process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

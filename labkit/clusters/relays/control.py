@@ -9,8 +9,6 @@ process (relay.py) uses that directory to find which node opened a connection. T
 in `folder`, and stops with the cluster.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import signal

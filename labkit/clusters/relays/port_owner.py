@@ -3,8 +3,6 @@
 Any user of the machine can take over a dead server's port, and ask its clients for their passwords.
 """
 
-from __future__ import annotations
-
 import os
 
 from labkit.clusters.relays.connection_owner import query_sock_diag

@@ -19,8 +19,6 @@ which node is primary: a pg_auto_failover primary that is partitioned from its m
 with the filter, because its TCP keepalives fail. Without the filter it never does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

@@ -1,7 +1,5 @@
 """`Cluster.wait_for_archive`: switches the WAL segment, and waits until the archiver has stored it."""
 
-from __future__ import annotations
-
 import re
 
 from labkit._internal.remedies import make_text_remedy

@@ -1,7 +1,5 @@
 """Promotion of a replica and the checks that precede it, over connections that are already open."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

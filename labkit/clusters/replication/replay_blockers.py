@@ -4,8 +4,6 @@ Replay pauses when a setting such as max_connections is lower than on the primar
 replica with which it has a recovery conflict.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Takes replicas away from their primary before a kill, also those whose streaming cannot be switched off."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 

@@ -3,8 +3,6 @@
 For an unresponsive replica pg_stat_replication.replay_lag keeps its last value, until wal_sender_timeout ends the row.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """`Cluster.replication_setup`: each node's role, upstream, replication settings and pg_hba.conf lines, as a table."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import re

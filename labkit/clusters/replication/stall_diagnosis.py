@@ -1,7 +1,5 @@
 """Diagnosis of waits that would never end: commits that lack a synchronous replica, and replicas that lag behind."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from labkit._internal.number_formatting import format_quantity, join_with_and

@@ -1,7 +1,5 @@
 """A check of whether a repointed replica streams from its new upstream server, or why it never can."""
 
-from __future__ import annotations
-
 import time
 
 from labkit._internal.lsn import format_lsn

@@ -4,8 +4,6 @@ An error belongs to a subscription if its process has logged its start as one of
 a log in English, with the time and `[%p]` in log_line_prefix.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ exiting after a conflict. The slots advance even while a table's initial copy ke
 pg_subscription_rel shows every table as copied.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Collection, Container, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Synchronous replication settings: applied to a cluster by reload, and verified on the servers."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

@@ -5,8 +5,6 @@ two different timelines then share an ID, and may even begin at the same LSN. Ne
 pg_rewind detects this. labkit does, because the first record of a timeline contains the time of its promotion.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import struct

@@ -1,7 +1,5 @@
 """The layout of WAL pages and segment files (xlog_internal.h), and a wrapper for pg_waldump."""
 
-from __future__ import annotations
-
 import re
 
 from labkit._internal.lsn import format_lsn

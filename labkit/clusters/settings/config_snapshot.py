@@ -1,7 +1,5 @@
 """Read-only snapshots of servers' settings and indexes, so that a comparison of two runs can name what changed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

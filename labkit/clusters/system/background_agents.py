@@ -12,8 +12,6 @@ starts each agent with the environment variable LABKIT_AGENT, which names its re
 children.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

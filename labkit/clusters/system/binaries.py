@@ -6,8 +6,6 @@
 4. the standard folders of Debian and Red Hat packages, Homebrew, Postgres.app and conda, newest version first
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib.util

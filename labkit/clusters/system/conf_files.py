@@ -1,7 +1,5 @@
 """Formatting of settings for PostgreSQL's configuration files."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 

@@ -1,7 +1,5 @@
 """Detection of the container around this process. It needs neither a Docker engine nor the package `docker`."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import ipaddress

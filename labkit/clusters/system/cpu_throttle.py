@@ -8,8 +8,6 @@ The program ends on any input, or when its input is closed, so it does not outli
 imports only the standard library, and starts within milliseconds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

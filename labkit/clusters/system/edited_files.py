@@ -1,7 +1,5 @@
 """Configuration files that labkit installs at every start, and that the user may edit in between."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections import defaultdict

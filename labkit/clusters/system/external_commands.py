@@ -1,7 +1,5 @@
 """Execution of other programs: with a fixed locale and time zone, or without the user's terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The folders below /var/tmp for servers whose account cannot access the data folder. Importable on Windows too."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The software versions, git commit and machine of a run, which are recorded once in run.json."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import platform
 import subprocess

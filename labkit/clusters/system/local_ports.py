@@ -1,7 +1,5 @@
 """TCP ports on the loopback address: finding free ones, and naming the process that holds a busy one."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

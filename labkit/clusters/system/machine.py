@@ -1,7 +1,5 @@
 """labkit's machine: its cores, memory, free disk space and architecture. No function here raises an exception."""
 
-from __future__ import annotations
-
 import os
 import platform
 from pathlib import Path

@@ -7,8 +7,6 @@ The launcher forks and exits, which orphans its child. That child starts the pro
 container's PID 1 may never do so, and PostgreSQL takes a zombie in postmaster.pid for a running server.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

@@ -5,8 +5,6 @@ In an ordinary container, root has neither CAP_SYS_PTRACE nor CAP_IPC_OWNER. It 
 capability for any of this, and root may change to the owner's account, as it does to start a server.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

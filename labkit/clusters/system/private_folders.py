@@ -3,8 +3,6 @@
 Any user who can open one of labkit's lock files could hold the lock, and so block labkit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

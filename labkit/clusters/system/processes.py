@@ -4,8 +4,6 @@ A process counts as a server only if its command line names the data directory, 
 as dead, because it serves no client, even if its parent never reaps it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

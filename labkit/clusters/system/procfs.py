@@ -1,7 +1,5 @@
 """Process information read directly from /proc (proc(5)): for a hundred processes, psutil is several times slower."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Checks that external programs are installed and recent enough, made before anything is started."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Callable, Sequence

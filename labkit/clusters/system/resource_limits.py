@@ -1,7 +1,5 @@
 """The CPU, memory and task limits that cgroups or JupyterHub impose on this process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

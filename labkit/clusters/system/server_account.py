@@ -6,8 +6,6 @@ checkout below a 0700 home), the servers' files are stored below /var/tmp instea
 of existing folders.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

@@ -1,7 +1,5 @@
 """Folders and files that belong to the account that servers run as."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

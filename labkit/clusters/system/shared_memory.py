@@ -4,8 +4,6 @@ PostgreSQL frees them only at a shutdown, or at the next start in the same data 
 allows 4,096 segments on Linux and 32 on macOS, for the whole machine. Once they are used up, no server can start.
 """
 
-from __future__ import annotations
-
 import _posixshmem  # shm_open(3) as in multiprocessing.shared_memory, but without its resource tracker process
 import contextlib
 import ctypes

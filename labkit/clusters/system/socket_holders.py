@@ -1,7 +1,5 @@
 """The processes that hold this machine's TCP sockets, and the programs that only forward connections."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import re

@@ -1,7 +1,5 @@
 """The time for which tasks (processes and threads) have run and have waited for a core, from Linux's /proc."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable

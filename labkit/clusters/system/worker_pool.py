@@ -11,8 +11,6 @@ loky cannot replace this pool: it patches `multiprocessing`, starts workers with
 their parent is killed.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 import os

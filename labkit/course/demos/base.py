@@ -1,7 +1,5 @@
 """The base class of all demos, and the thread that runs one. Neither needs a widget, so tests can use them."""
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

@@ -1,7 +1,5 @@
 """Demo: add users until the connection pool is saturated and requests queue."""
 
-from __future__ import annotations
-
 from labkit._internal.number_formatting import format_duration, format_percent, format_quantity
 from labkit.course.demos.base import DemoView
 from labkit.course.demos.connection_pool import QUERY_MS, PoolDemo, PoolMeasurement

@@ -1,7 +1,5 @@
 """The base class of the two demos in which the student raises the load on a small connection pool."""
 
-from __future__ import annotations
-
 import contextlib
 from abc import abstractmethod
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Demo: raise the request rate up to and beyond a connection pool's capacity."""
 
-from __future__ import annotations
-
 from labkit._internal.number_formatting import format_duration, format_percent
 from labkit.course.demos.base import DemoView
 from labkit.course.demos.connection_pool import QUERY_MS, PoolDemo, PoolMeasurement

@@ -1,7 +1,5 @@
 """Demo of coordinated omission: freeze a server under a closed-loop and an open-loop load test."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Demo: delete standby.signal, promote the replica, read the crash in its log, and repair it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass

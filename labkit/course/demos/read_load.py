@@ -1,7 +1,5 @@
 """The read load of a demo: several small concurrent loads with live per-second statistics."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterator, Mapping

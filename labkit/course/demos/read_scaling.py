@@ -1,7 +1,5 @@
 """Demo: compare EXPLAIN of a query on a primary and a replica, with and without an index."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Demo: kill or freeze a replica while readers use it through three routing methods."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The Jupyter widget for a demo: its status text, buttons and chart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import ipywidgets

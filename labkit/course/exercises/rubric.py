@@ -1,7 +1,5 @@
 """The points on which a solution is graded, and the hint and explanation that accompany an exercise."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Lesson 16: runs with the same parameters differ too, so comparing two single runs proves nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lesson 05: once a resource is saturated, more users only add latency."""
 
-from __future__ import annotations
-
 import math
 
 import pandas as pd

@@ -1,7 +1,5 @@
 """Lesson 12: one failover without data loss does not prove that a replication setting is safe."""
 
-from __future__ import annotations
-
 import itertools
 
 from labkit._internal.number_formatting import format_duration, format_quantity

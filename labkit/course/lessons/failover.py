@@ -1,7 +1,5 @@
 """Lesson 11: a failover, step by step."""
 
-from __future__ import annotations
-
 from labkit._internal.number_formatting import format_duration, format_quantity
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.failover import findings

@@ -1,7 +1,5 @@
 """Lesson 04: beyond a certain rate, requests queue."""
 
-from __future__ import annotations
-
 from labkit._internal.number_formatting import format_duration, format_number, format_quantity
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.row_helpers import iter_rows

@@ -1,7 +1,5 @@
 """Lesson 03: a closed-loop test sends nothing during a stall, so its p99 hides the stall (coordinated omission)."""
 
-from __future__ import annotations
-
 from labkit._internal.number_formatting import format_duration, format_percent, format_quantity
 from labkit.analysis.statistics.intervals import binomial_upper_quantile
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question

@@ -1,7 +1,5 @@
 """Lesson 10: synchronous replication makes commits slower."""
 
-from __future__ import annotations
-
 from labkit._internal.number_formatting import (
     format_duration,
     format_ratio_interval,

@@ -1,7 +1,5 @@
 """Lesson 01: replicas on the primary's machine add no CPU."""
 
-from __future__ import annotations
-
 import math
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS

@@ -1,7 +1,5 @@
 """Lesson 00: an introductory failover, with its outage and lost rows."""
 
-from __future__ import annotations
-
 from labkit._internal.number_formatting import format_quantity
 from labkit.course.lessons.failover import answer_lost_row_count, answer_outage_duration
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question

@@ -1,7 +1,5 @@
 """Lesson 06: a replica always lags a little behind its primary."""
 
-from __future__ import annotations
-
 from labkit._internal.number_formatting import MIB, format_duration, format_number
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question

@@ -1,7 +1,5 @@
 """Lesson 13: the reason for a crash is in the server's log."""
 
-from __future__ import annotations
-
 from labkit._internal.number_formatting import format_quantity
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.promotion_crash import findings

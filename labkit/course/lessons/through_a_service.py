@@ -1,7 +1,5 @@
 """Lesson 08: behind a service, a request may spend little of its time in the database."""
 
-from __future__ import annotations
-
 import math
 
 from labkit._internal.number_formatting import format_duration, format_number, format_two_significant_digits

@@ -1,7 +1,5 @@
 """Lesson 07: a user who reads from a replica can miss their own write."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from labkit._internal.names import Anomaly

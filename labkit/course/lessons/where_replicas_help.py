@@ -1,7 +1,5 @@
 """Lesson 02: a replica adds read throughput only if it adds CPU."""
 
-from __future__ import annotations
-
 import math
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS

@@ -1,7 +1,5 @@
 """Lesson 09: a router that sends reads to replicas must also detect a failed replica."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lesson 14: an HA manager spends most of a failover confirming that the primary is down."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

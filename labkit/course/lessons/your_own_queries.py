@@ -1,7 +1,5 @@
 """Lesson 15: the benefit of replicas depends on the query, and EXPLAIN on both servers shows why."""
 
-from __future__ import annotations
-
 import functools
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS

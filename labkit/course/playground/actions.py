@@ -1,7 +1,5 @@
 """The actions that a user can apply to a server: their labels and preconditions. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

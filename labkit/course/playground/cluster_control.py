@@ -1,7 +1,5 @@
 """Fault injection and repair for the playground's servers. The `patroni` module has the variant with Patroni."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

@@ -1,7 +1,5 @@
 """A snapshot of the playground's cluster, which determines the buttons, status text and hints. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal

@@ -5,8 +5,6 @@ with PlaygroundEngine() as engine:
     since, frames = engine.get_frames_since(0, wait_s=1.0)
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

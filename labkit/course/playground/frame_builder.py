@@ -1,7 +1,5 @@
 """Converts a ClusterState into a frame of the cluster animation. Does no I/O."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from labkit._internal.number_formatting import format_quantity

@@ -6,8 +6,6 @@ program kills or promotes a server.
 Each server is polled over a persistent connection for its role, WAL position and orders.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import deque

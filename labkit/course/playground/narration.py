@@ -1,7 +1,5 @@
 """The page's status sentence, and the hint for the next step towards a healthy cluster. Does no I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from labkit._internal.number_formatting import format_quantity, join_with_and

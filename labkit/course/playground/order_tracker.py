@@ -4,8 +4,6 @@ Orders are identified by their integer key and not by WAL position, so tracking 
 pg_rewind and split brain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

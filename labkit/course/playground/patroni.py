@@ -1,7 +1,5 @@
 """The playground's cluster under Patroni, which promotes and rejoins servers. The page shows the leader lease."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

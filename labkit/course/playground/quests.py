@@ -1,7 +1,5 @@
 """The quests, or guided tasks, of the playground: their goals, completion checks and hints. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 A switch is a multiple-choice setting in the UI. A quest is a guided task, such as losing an order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 

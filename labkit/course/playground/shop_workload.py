@@ -3,8 +3,6 @@
 An order's text is derived from its key, so the page can describe an order that was lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import statistics

@@ -1,7 +1,5 @@
 """Input fields for the student's guesses, and the display that compares each guess with the run's answer."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

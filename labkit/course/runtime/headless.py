@@ -3,8 +3,6 @@
 papermill would start a kernel for each lesson, and would produce the charts as images instead of HTML.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

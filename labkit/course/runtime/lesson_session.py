@@ -3,8 +3,6 @@
 The extra tables and figures of `lesson.more()` are cells from a Markdown file that are executed on request.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """The classes that declare a lesson. Each module in `lessons/` sets `LESSON` to a `Lesson`."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

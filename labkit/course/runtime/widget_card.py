@@ -1,7 +1,5 @@
 """The styled container for a lesson's input fields and buttons."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The API reference pages, generated from the docstrings of labkit's public names."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from types import ModuleType

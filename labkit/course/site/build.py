@@ -1,7 +1,5 @@
 """Builds the static site with Sphinx from the documentation, lessons, API reference and run gallery."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import re

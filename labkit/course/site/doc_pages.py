@@ -1,7 +1,5 @@
 """Copies the README, the docs and the files that they link to into Sphinx's source folder, keeping their paths."""
 
-from __future__ import annotations
-
 import html
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The site's gallery: a card for each run, with its conclusion, its chart and the command that repeats it."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from pathlib import Path

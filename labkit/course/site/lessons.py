@@ -1,7 +1,5 @@
 """Converts lesson notebooks to site pages, with the output of a sample run where one exists."""
 
-from __future__ import annotations
-
 import html
 import itertools
 import re

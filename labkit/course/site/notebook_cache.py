@@ -1,7 +1,5 @@
 """Executes lessons and report templates for the site, cached until the run, the notebook or labkit changes."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Finds the runs that a site shows, and the machine that each run belongs to."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Plots of a concurrency sweep: throughput against the number of users and against the number of nodes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes

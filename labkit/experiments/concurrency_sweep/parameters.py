@@ -1,7 +1,5 @@
 """Parameters of concurrency-sweep."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Runs the concurrency-sweep experiment: a closed-loop load with each number of users, on each arm."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from concurrent.futures import Executor

@@ -5,8 +5,6 @@ X(N) = λN / (1 + σ(N−1) + κN(N−1)), where λ is the throughput of one use
 4.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

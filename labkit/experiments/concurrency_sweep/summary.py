@@ -1,7 +1,5 @@
 """The summary of a concurrency-sweep run: each arm's peak throughput, and the effect of adding users."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Plots of a cpu-budget run: throughput as a multiple of the primary alone."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes

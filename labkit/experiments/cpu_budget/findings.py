@@ -1,7 +1,5 @@
 """Result tables of a cpu-budget run: throughput relative to the primary alone, by CPU budget and number of nodes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 

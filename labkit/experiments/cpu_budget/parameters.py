@@ -1,7 +1,5 @@
 """Parameters of cpu-budget."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from typing import Annotated, ClassVar, Literal

@@ -1,7 +1,5 @@
 """Runs the cpu-budget experiment: one read load on one or more nodes, with shared CPU and with a quota per node."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The summary of a cpu-budget run: the gain from more nodes, with a CPU quota per node and with shared CPU."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

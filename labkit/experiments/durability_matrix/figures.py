@@ -1,7 +1,5 @@
 """The figure of `durability-matrix`: lost rows next to commit latency and outage."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

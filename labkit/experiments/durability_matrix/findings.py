@@ -1,7 +1,5 @@
 """Results of a `durability-matrix` run: data loss and latency by replication mode and synchronous_commit level."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

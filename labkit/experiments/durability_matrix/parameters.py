@@ -1,7 +1,5 @@
 """Parameters of durability-matrix."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from labkit._internal.faults import PrimaryFault

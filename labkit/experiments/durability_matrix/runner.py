@@ -1,7 +1,5 @@
 """The runner of `durability-matrix`: failovers under every replication setting and fault, in rounds."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

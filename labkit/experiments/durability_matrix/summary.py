@@ -1,7 +1,5 @@
 """The summary of a `durability-matrix` run: which commits survive a failover."""
 
-from __future__ import annotations
-
 import math
 
 import pandas as pd

@@ -1,7 +1,5 @@
 """An animation frame of a running failover drill, built from the servers' state and the writers' log of commits."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 

@@ -1,7 +1,5 @@
 """The figure of a failover's outage: acknowledged rows around the loss of the primary."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 

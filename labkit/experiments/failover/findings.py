@@ -1,7 +1,5 @@
 """Results of a `failover` run: the timed steps, the choice of the new primary, and the rows written and lost."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Parameters of the `failover` experiment, and their base class for other experiments in which the primary fails."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated
 

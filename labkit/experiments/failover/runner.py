@@ -1,7 +1,5 @@
 """The entry point of the `failover` experiment, which runs all steps of the drill at once."""
 
-from __future__ import annotations
-
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.parameters import Failover
 from labkit.results.store import Run

@@ -1,7 +1,5 @@
 """Summaries of a failover's steps, built from the run's events: a table in a notebook, plain lines in a terminal."""
 
-from __future__ import annotations
-
 import html
 from collections.abc import Iterator
 from dataclasses import dataclass

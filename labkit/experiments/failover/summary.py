@@ -1,7 +1,5 @@
 """The summary of a `failover` run: which acknowledged rows were lost, and for how long writes stopped."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

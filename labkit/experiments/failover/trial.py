@@ -1,7 +1,5 @@
 """One failover trial: write load, a fault, the failover, and an audit of the rows. Each trial is one block of a run."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import random

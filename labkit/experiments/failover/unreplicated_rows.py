@@ -1,7 +1,5 @@
 """Rows that were committed on the old primary but had reached no replica before the failover."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ labkit only writes rows and checks afterwards which survived. The user causes an
 with the shell commands `fault_command` and `repair_command`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

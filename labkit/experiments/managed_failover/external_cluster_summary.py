@@ -3,8 +3,6 @@
 Unlike the standard summary, it recommends no manager.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

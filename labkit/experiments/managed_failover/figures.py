@@ -1,7 +1,5 @@
 """Figures of `managed-failover`: outage lengths, the side effects of fast failover, and split brain."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

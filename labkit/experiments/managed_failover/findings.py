@@ -1,7 +1,5 @@
 """Results of a `managed-failover` run: outages, lost rows, split brain, and manager recommendations."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

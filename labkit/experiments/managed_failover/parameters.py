@@ -1,7 +1,5 @@
 """Parameters of managed-failover."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import re

@@ -4,8 +4,6 @@ The parameter `at_once` sets how many clusters are tested in parallel. Each clus
 has its own thread and load generator.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

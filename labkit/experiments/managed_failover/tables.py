@@ -1,7 +1,5 @@
 """Formatted tables of a `managed-failover` run. Most have one row per manager, preset, fault and mode."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

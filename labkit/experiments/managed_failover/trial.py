@@ -1,7 +1,5 @@
 """One managed-failover trial: write load, a fault, the manager's reaction, and an audit of the rows."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

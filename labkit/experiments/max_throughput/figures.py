@@ -1,7 +1,5 @@
 """The plot of a max-throughput search."""
 
-from __future__ import annotations
-
 import pandas as pd
 from matplotlib.ticker import MaxNLocator
 

@@ -1,7 +1,5 @@
 """Result tables and validity checks of a max-throughput search."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

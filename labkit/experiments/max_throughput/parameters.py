@@ -1,7 +1,5 @@
 """Parameters of max-throughput."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from labkit.experiments.experiment_declaration import Experiment

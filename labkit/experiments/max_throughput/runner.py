@@ -1,7 +1,5 @@
 """Runs the max-throughput experiment: doubling and bisection to find the highest rate within a p99 latency limit."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from concurrent.futures import Executor

@@ -1,7 +1,5 @@
 """The summary of a max-throughput run: the highest rate that was sustained, and why the next higher rate failed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pandas as pd

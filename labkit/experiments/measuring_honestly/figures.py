@@ -1,7 +1,5 @@
 """Plots of a measuring-honestly run."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 

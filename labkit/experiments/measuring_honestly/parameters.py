@@ -1,7 +1,5 @@
 """Parameters of measuring-honestly."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from labkit.clusters.capabilities import Killable

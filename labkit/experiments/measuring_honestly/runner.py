@@ -1,7 +1,5 @@
 """Runs the measuring-honestly experiment: a cold start, two stalls, checks of Little's law, and A/A tests."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """The summary of a measuring-honestly run: whether a server stall shows in the p99 of a closed and an open workload."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

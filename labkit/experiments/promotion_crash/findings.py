@@ -1,7 +1,5 @@
 """Results of a `promotion-crash` run: the client's error message, next to the log line that explains it."""
 
-from __future__ import annotations
-
 import pandas as pd
 
 from labkit._internal.number_formatting import UNKNOWN

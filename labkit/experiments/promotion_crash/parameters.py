@@ -1,7 +1,5 @@
 """Parameters of promotion-crash."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import get_args
 

@@ -4,8 +4,6 @@ pg_promote() fails with "terminating connection because of crash of another serv
 delete standby.signal at the end of recovery. The replica then shuts down.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

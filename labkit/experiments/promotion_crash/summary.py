@@ -1,7 +1,5 @@
 """The summary of a `promotion-crash` run: why pg_promote() crashes, and in which set-ups."""
 
-from __future__ import annotations
-
 from labkit._internal.number_formatting import UNKNOWN, format_quantity
 from labkit.analysis.html_charts import Chart, GridCell, GridChart, Tone
 from labkit.experiments.promotion_crash import findings

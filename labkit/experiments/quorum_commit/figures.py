@@ -1,7 +1,5 @@
 """The figure of `quorum-commit`: commit latency and throughput by replication mode and synchronous_commit level."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 

@@ -1,7 +1,5 @@
 """Results of a `quorum-commit` run: the cost of each replication setting, and the effect of stopped replicas."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 

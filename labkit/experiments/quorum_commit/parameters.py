@@ -1,7 +1,5 @@
 """Parameters of quorum-commit."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from labkit._internal.sync_replication_setting import LEVELS, REMOTE_LEVELS, SyncCommitLevel, SyncReplicationSetting

@@ -1,7 +1,5 @@
 """The runner of `quorum-commit`: it measures each replication setting, then tries commits with replicas stopped."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 

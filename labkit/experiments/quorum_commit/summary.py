@@ -1,7 +1,5 @@
 """The summary of a `quorum-commit` run: how much longer a commit takes when it waits for a replica."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Examples of anomalies: the commits involved, and the reads that saw or missed them."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The faults that read-consistency injects while sessions read, and the repair of the cluster afterwards."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

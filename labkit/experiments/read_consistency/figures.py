@@ -1,7 +1,5 @@
 """Plots of a read-consistency run: anomaly rates against cost, an example of an anomaly, and stalls during faults."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from typing import Any, Literal

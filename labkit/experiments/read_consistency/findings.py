@@ -1,7 +1,5 @@
 """Results of a read-consistency run: the anomalies that readers saw, and the cost of each read policy."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 

@@ -1,7 +1,5 @@
 """The anomalies that each read policy rules out. docs/consistency.md gives the reasons. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """Parameters of read-consistency."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """DataFrames of a read-consistency run: anomaly rates, staleness, the cost of each policy, and stalls."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal

@@ -3,8 +3,6 @@
 Each block is checked for anomalies as soon as it ends.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Iterator

@@ -14,8 +14,6 @@ monotonic reads. To test causal consistency, a session reads one register (the *
 may read the reply on one and afterwards miss the original on another.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -3,8 +3,6 @@
 Every anomaly rate is reported with the synchronous_commit level at which it was measured.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

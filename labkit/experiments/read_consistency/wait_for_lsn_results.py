@@ -4,8 +4,6 @@ Most machines do not have PostgreSQL 19 yet, so the lesson shows these recorded 
 configs/experiments/wait_for_lsn.yaml.
 """
 
-from __future__ import annotations
-
 import pandas as pd
 
 from labkit._internal import paths

@@ -1,7 +1,5 @@
 """Result tables of a read-scaling run: the standard read-load tables, and the EXPLAIN results for scripts."""
 
-from __future__ import annotations
-
 import functools
 
 import pandas as pd

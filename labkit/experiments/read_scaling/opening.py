@@ -1,7 +1,5 @@
 """The opening of the main report: what the replicas took over, whether throughput rose, and what limited it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

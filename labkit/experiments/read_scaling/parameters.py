@@ -1,7 +1,5 @@
 """Parameters of read-scaling."""
 
-from __future__ import annotations
-
 from labkit._internal.names import Policy
 from labkit.clusters.capabilities import MIN_CPUS
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS

@@ -1,7 +1,5 @@
 """Runs the read-scaling experiment: reads on the primary alone and on the replicas, in interleaved rounds."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Causes of a speed difference between primary and replicas, from failed requests, EXPLAIN and server statistics."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass

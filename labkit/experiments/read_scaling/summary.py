@@ -1,7 +1,5 @@
 """The summary of a read-scaling run: the effect of replicas on reads, at an equal number of connections."""
 
-from __future__ import annotations
-
 from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE_CONNECTIONS, REPLICAS
 from labkit._internal.number_formatting import finite_or_none, format_duration
 from labkit.analysis import frames

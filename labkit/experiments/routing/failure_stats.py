@@ -1,7 +1,5 @@
 """The effect of failures on each route over all trials, and the route recommendations, computed from a stored run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import cast

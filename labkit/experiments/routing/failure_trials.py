@@ -3,8 +3,6 @@
 During a failover, the routes that can reach the primary also carry writes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 It is measured as errors, hangs, responses from the wrong node, and the time until the reads are balanced again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

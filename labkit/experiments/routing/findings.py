@@ -1,7 +1,5 @@
 """The report tables of a routing run: each route's cost, its behaviour during failures, and which route to choose."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

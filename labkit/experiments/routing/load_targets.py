@@ -1,7 +1,5 @@
 """Load targets that choose the node dynamically: by health checks, by libpq's rules, or through a load balancer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The parameters of the routing experiment."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from labkit._internal.names import GET_USER, SEARCH_USERS, ReplicaCondition, RouteFault

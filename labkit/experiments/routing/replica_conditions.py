@@ -1,7 +1,5 @@
 """The conditions imposed on one replica while routes are compared: throttled to half its CPU time, or lagging."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """A background watcher that routes a running load only to replicas that respond and do not lag too far behind."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

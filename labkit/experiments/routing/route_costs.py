@@ -1,7 +1,5 @@
 """Each route's throughput, latency, CPU use and load distribution in normal operation, computed from a stored run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any, get_args

@@ -1,7 +1,5 @@
 """Route setup for a routing run: starts the load balancers and the replica health checker that the routes need."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 This module imports no database driver.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import get_args
 

@@ -3,8 +3,6 @@
 The trials in which Patroni performs the failover run on a second, Patroni-managed cluster.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Iterator, Sequence

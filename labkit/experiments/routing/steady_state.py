@@ -1,7 +1,5 @@
 """Measuring the routes in normal operation, in rounds that continue until each comparison is precise enough."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The summary of a routing run: balancers against client-side round-robin, in normal operation and in failures."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pandas as pd

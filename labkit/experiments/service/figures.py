@@ -1,7 +1,5 @@
 """Stacked bar charts of a service request's latency and CPU time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from matplotlib.axes import Axes

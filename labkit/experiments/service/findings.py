@@ -1,7 +1,5 @@
 """The report tables of a service run: the effect of replicas and of more processes, and the use of the pools."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pandas as pd

@@ -5,8 +5,6 @@ leaves the table of requests (`ops`) empty. The summary counts the requests that
 for their responses before it exits.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

@@ -1,7 +1,5 @@
 """Finding the k6 executable. labkit does not include k6; users install it separately."""
 
-from __future__ import annotations
-
 import shutil
 
 from labkit._internal.remedies import make_text_remedy

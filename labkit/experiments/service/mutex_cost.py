@@ -4,8 +4,6 @@ That report is the 2023 homework report that labkit reproduces. It found replica
 blamed the mutex that its code takes to pick a replica for each request.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

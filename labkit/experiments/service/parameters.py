@@ -1,7 +1,5 @@
 """The parameters of the service experiment."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from typing import Annotated, Literal

@@ -1,7 +1,5 @@
 """The analysis of the pool size sweep: how many connections per node are enough, measured and by queueing theory."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The figure of the pool size sweep."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from labkit._internal.number_formatting import format_quantity

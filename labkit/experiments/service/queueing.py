@@ -12,8 +12,6 @@ numerically unstable for load-dependent stations. Here all terms are positive an
 cancellation or overflow, even with a thousand users.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

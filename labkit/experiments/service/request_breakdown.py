@@ -1,7 +1,5 @@
 """The breakdown of a service request's latency into parts, and of its CPU time by process."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Runs the service experiment: reads over HTTP and directly, on primary and replicas, then pool sizes and policies."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

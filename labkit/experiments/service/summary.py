@@ -1,7 +1,5 @@
 """The summary of a service run: the effect of replicas behind an HTTP service, and the breakdown of latency."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from labkit._internal.names import multiprocess_arm_name, service_bypass_arm_name

@@ -4,8 +4,6 @@ Each round reruns the load several times, each time with one factor changed, suc
 calls such a change an intervention. If it raises throughput, that factor was the bottleneck.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

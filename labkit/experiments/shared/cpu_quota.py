@@ -1,7 +1,5 @@
 """Give every node of an experiment a CPU quota, as if each had a small machine of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Least-squares fitting of a model to measured throughput, with a goodness-of-fit test."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

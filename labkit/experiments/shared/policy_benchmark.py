@@ -1,7 +1,5 @@
 """A microbenchmark of the routing policies: the nanoseconds needed to pick a node, without servers or requests."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Light background loads in threads: an unrecorded one in the caller's process, or several on one worker."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import threading

@@ -4,8 +4,6 @@ One thread queries all nodes concurrently and never blocks on any of them. A nod
 down.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import select

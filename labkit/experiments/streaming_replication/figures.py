@@ -1,7 +1,5 @@
 """Figures of `streaming-replication`: WAL positions, replication lag, and the visibility of new rows over time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import numpy as np

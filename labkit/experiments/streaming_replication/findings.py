@@ -1,7 +1,5 @@
 """Results of a `streaming-replication` run, as DataFrames and formatted tables."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The runner of `streaming-replication`. Each step acts on a running cluster and records its observations as events."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

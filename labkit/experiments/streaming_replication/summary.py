@@ -1,7 +1,5 @@
 """The summary of a `streaming-replication` run: how often a read on a replica misses a row that was just committed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

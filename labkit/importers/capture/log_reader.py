@@ -1,7 +1,5 @@
 """Reads server log files, and counts their statements and all other entries by kind."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

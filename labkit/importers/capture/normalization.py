@@ -3,8 +3,6 @@
 A statement's *shape* is its text with a placeholder for each constant or parameter, as in pg_stat_statements.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field

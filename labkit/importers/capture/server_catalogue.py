@@ -1,7 +1,5 @@
 """All queries that a capture sends to a server. Each is a single SELECT, so that it works through a pooler."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """Analyses a statement with sqlglot, not on a server: the tables that it references and the role of each parameter."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import re

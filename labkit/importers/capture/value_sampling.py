@@ -11,8 +11,6 @@ pgbench's \set cannot assign text, so values other than numbers are written into
 Passwords, tokens and keys in the scripts are redacted. They are recognised only by column or function name.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -3,8 +3,6 @@
 Each statement is classified as a read, a write, or unsuitable for a workload. If in doubt, it counts as a write.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import dataclasses

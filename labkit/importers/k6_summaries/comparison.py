@@ -1,7 +1,5 @@
 """A table that compares k6 summaries with labkit's runs and the measurements in data/reference/original_report.csv."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

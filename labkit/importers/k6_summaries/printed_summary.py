@@ -3,8 +3,6 @@
 It relies only on ASCII, because a Windows console garbles the micro sign and the check marks.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from typing import NamedTuple

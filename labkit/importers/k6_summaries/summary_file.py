@@ -7,8 +7,6 @@ It reads the output of `--summary-export`, the data passed to `handleSummary`, a
 Times in JSON are in milliseconds, whatever `summaryTimeUnit` is. See "Custom summary" at https://grafana.com/docs/k6.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -1,7 +1,5 @@
 """The tables and the validity check for the report of a recording."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 

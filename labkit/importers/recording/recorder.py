@@ -1,7 +1,5 @@
 """`labkit.record`: sample a cluster and record its operations, as a load test does, without sending load."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

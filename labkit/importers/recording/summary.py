@@ -1,7 +1,5 @@
 """The summary of a recording: the throughput and latency in its request log, and its operations."""
 
-from __future__ import annotations
-
 from labkit._internal.number_formatting import finite_or_none, format_duration, format_number
 from labkit.analysis import frames
 from labkit.analysis.frames.measured_blocks import has_only_samples

@@ -3,8 +3,6 @@
 pyarrow parses a chunk of lines at a time. It reports no line numbers, so they are derived from the rows.
 """
 
-from __future__ import annotations
-
 import codecs
 import csv
 import itertools

@@ -1,7 +1,5 @@
 """The report tables of an imported run: the read-load tables, without columns that the source did not record."""
 
-from __future__ import annotations
-
 import pandas as pd
 
 from labkit._internal.full_text_frame import FullTextFrame

@@ -3,8 +3,6 @@
 https://jmeter.apache.org/usermanual/listeners.html: "CSV Log format", "Sample Attributes".
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re

@@ -5,8 +5,6 @@ transaction's samples are in the file depends on "Generate parent sample" and on
 therefore dropped only if the rows that it duplicates are found.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 https://grafana.com/docs/k6/latest/results-output/real-time/: "CSV", "JSON".
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

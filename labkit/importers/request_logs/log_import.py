@@ -1,7 +1,5 @@
 """Import of another load generator's log files, which are grouped by compared variant (side) and by round."""
 
-from __future__ import annotations
-
 import glob
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Recognition of the output of load generators that `labkit import` has no reader for."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any, TextIO

@@ -1,7 +1,5 @@
 """The common format that all log readers produce: the requests of one continuous test."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Mapping, Sequence

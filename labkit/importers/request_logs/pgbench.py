@@ -5,8 +5,6 @@ schedule lag follows with -R, and the number of retries with --max-tries; the la
 transaction has a word such as `failed` instead of its latency.
 """
 
-from __future__ import annotations
-
 import io
 import re
 from collections import Counter

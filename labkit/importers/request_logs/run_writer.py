@@ -5,8 +5,6 @@ variant has too few rounds for a confidence interval, its recordings are split i
 rounds. How a variant is split does not depend on the other variants.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The summary of an imported run: whether the compared variants differ, or one variant's throughput and latency."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`labkit.find_backend`: the requests of a Compose project's backend, ready for a load test."""
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Sequence

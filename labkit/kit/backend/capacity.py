@@ -3,8 +3,6 @@
 In a closed loop, the mean latency is the number of users divided by the throughput (Little's law).
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Explains the failed requests of an HTTP load: wrong requests, an expired token, or an overloaded backend."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Runs a user's SQL that drops or creates an index, and tries it first in a transaction that is rolled back."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

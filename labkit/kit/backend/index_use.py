@@ -1,7 +1,5 @@
 """Whether a backend's search uses a new index, judged from the index's scans and the number of searches."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

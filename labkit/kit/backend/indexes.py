@@ -1,7 +1,5 @@
 """The indexes of a database, and their scans on all nodes, from pg_stat_user_indexes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

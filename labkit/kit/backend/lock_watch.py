@@ -1,7 +1,5 @@
 """Names the sessions that block a statement or its replay, and ends the backend's idle transactions among them."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator, Mapping

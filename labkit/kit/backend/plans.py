@@ -3,8 +3,6 @@
 A generic plan would need no values, but it cannot use a B-tree index for `LIKE $1`, whereas a custom plan can.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any

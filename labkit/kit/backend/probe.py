@@ -5,8 +5,6 @@ address and TLS settings are looked up once, each user keeps its connection aliv
 its status and `expect_body`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

@@ -4,8 +4,6 @@ The figures come from `table_scans`, which sends each request alone. Unlike a lo
 that time out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`labkit.check_reads`: checks that the intended nodes serve a backend's reads."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The sessions of a backend, as pg_stat_activity shows them."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Turns log_statement on for the moment of one request, and reads the request's statements from every node's log."""
 
-from __future__ import annotations
-
 import secrets
 from collections import Counter
 from collections.abc import Iterator

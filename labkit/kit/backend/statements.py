@@ -1,7 +1,5 @@
 """The statements on a table that a backend sends for a request: from PostgreSQL's log, or else pg_stat_activity."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """`labkit.fit_users`: a number of virtual users with which a backend's requests neither time out nor fail."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

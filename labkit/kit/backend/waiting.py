@@ -1,7 +1,5 @@
 """The first steps of a check of a backend: validate its reads, and wait until it serves them."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -1,7 +1,5 @@
 """Checks that a load fits: its connections within `max_connections`, and its processes within this machine's limits."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

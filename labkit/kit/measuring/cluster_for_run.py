@@ -4,8 +4,6 @@ A crashed run may leave its cluster broken, so the next run recreates the cluste
 `clusters/reservation.py` describes the marker files that record this.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

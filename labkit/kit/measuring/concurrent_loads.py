@@ -1,7 +1,5 @@
 """Recording of the other loads that this process sends to a cluster while a run measures it."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -1,7 +1,5 @@
 """Reading of the memory limits and cpusets of a cluster's containers."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Measurement of a load's arms in interleaved turns. Each turn is recorded as a short block."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

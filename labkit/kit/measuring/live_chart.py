@@ -3,8 +3,6 @@
 The SVG is built as text, because matplotlib would exceed the chart's budget of 3 % of a core.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

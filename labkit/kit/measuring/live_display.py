@@ -1,7 +1,5 @@
 """The live view of a run, connected to the sampler's CPU counters and to the operations on the cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -1,7 +1,5 @@
 """The output of a JupyterLab cell that shows the live chart, and is updated in place."""
 
-from __future__ import annotations
-
 import importlib
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Planning and execution of a load's rounds, including repeats of rounds in which other programs used CPU."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """Context managers that sample metrics during a run: all metrics, or only wait events and the host's CPU usage."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence

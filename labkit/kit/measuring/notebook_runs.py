@@ -4,8 +4,6 @@ A cell's runs are recorded in one invisible output when the cell ends. Summarizi
 load that is still running, and `clear_output` in a loop would remove the record.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The setup of a measured load: its tables, the load generators and the metrics sampler."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping

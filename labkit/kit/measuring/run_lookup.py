@@ -1,7 +1,5 @@
 """Lookup of the run that `run_id` names. It is separate from run_setup.py so that reading a run needs no psycopg."""
 
-from __future__ import annotations
-
 from labkit._internal import paths
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput

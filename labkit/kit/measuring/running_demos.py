@@ -3,8 +3,6 @@
 An experiment stops them all before it starts, so that they do not take CPU time from the measurement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 _stop_callbacks: list[Callable[[str], object]] = []

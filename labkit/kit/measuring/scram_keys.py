@@ -4,8 +4,6 @@ At each login, libpq derives two keys from the password in 4,096 iterations, whi
 version 18 it also accepts the finished keys, an option meant for middleware. The server authenticates as usual.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import hmac

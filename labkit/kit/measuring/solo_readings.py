@@ -5,8 +5,6 @@ readings follow the turns: a page of shared_buffers counts as memory only after 
 memory still grows, and would depend on the order of the arms.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

@@ -1,7 +1,5 @@
 """The reason that a failed run stores. The exception may come from the caller's with-block, and hold users' data."""
 
-from __future__ import annotations
-
 from labkit._internal import error_text, interrupts
 from labkit._internal.log_values import omit_values_from_reason
 from labkit.errors import BadInput, LabkitError

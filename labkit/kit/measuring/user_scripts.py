@@ -1,7 +1,5 @@
 """Preparation of the user's pgbench scripts: table setup, validation on the servers, and safety settings."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Scrolling to a cell that failed, because JupyterLab's Run All scrolls to the last cell and so hides the error."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from labkit._internal import progress

@@ -4,8 +4,6 @@ The kernel announces each cell to lab_scrolling.js, because the page shows neith
 mode "full", the prompts of off-screen cells. Nothing is sent while a cell runs.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`labkit.collect`, which reads the key numbers of runs back from executed notebooks."""
 
-from __future__ import annotations
-
 import json
 import warnings
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Selection of the baseline and candidate runs for the notebook that compares runs."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any

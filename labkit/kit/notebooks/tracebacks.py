@@ -4,8 +4,6 @@
 notebook's parameters are validated.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

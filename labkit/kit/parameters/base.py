@@ -5,8 +5,6 @@ file, in `labkit run … -p name=value` and in run.json. It is parsed once into 
 the types for values that are more than a number or a word.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re

@@ -1,7 +1,5 @@
 """The number of load generators that `processes="auto"` starts on this machine."""
 
-from __future__ import annotations
-
 import math
 
 from labkit._internal.number_formatting import MIB

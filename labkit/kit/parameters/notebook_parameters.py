@@ -1,7 +1,5 @@
 """Reading of parameters from a notebook's executed cells: its parameter cell and the cell that papermill injects."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import difflib

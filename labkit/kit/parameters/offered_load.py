@@ -1,7 +1,5 @@
 """The parameters of the offered load: virtual users or a request rate, and the duration."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Annotated

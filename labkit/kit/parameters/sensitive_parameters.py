@@ -4,8 +4,6 @@ A YAML file, a notebook or a run may come from someone else, so none of them can
 too, so a run stores no part of these values that could be a secret.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from labkit.errors import BadInput

@@ -1,7 +1,5 @@
 """The parameters that select an experiment's servers, and checks of replication modes and faults against them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Self

@@ -1,7 +1,5 @@
 """The cluster and nodes that `labkit.cluster()` gives to a test, with snapshot and reset."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Snapshots of data directories. A restore copies only the files that changed, and deletes in the background."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """`labkit.cluster()`: create a temporary cluster, prepare it for an application, and delete it afterwards."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import socket

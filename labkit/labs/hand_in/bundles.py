@@ -1,7 +1,5 @@
 """Conversion of a cell's output, a MIME bundle, to Markdown, with one converter for each MIME type."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import json

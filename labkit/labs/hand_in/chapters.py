@@ -1,7 +1,5 @@
 """Conversion of each notebook to a chapter, and the title and findings that begin a document of several chapters."""
 
-from __future__ import annotations
-
 import html
 import os
 import re

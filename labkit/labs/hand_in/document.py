@@ -1,7 +1,5 @@
 """Export of notebooks as one document, without overwriting the student's own files."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

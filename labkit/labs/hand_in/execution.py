@@ -1,7 +1,5 @@
 """Detection of the code cells that failed or have not been run."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Rendering of a hand-in's Markdown as one HTML page, for phones, desktops and print."""
 
-from __future__ import annotations
-
 import base64
 import html
 import re

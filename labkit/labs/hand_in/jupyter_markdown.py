@@ -1,7 +1,5 @@
 """Parsing of Markdown with formulas, as Jupyter reads it."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

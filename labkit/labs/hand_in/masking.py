@@ -1,7 +1,5 @@
 """Masking of a notebook's secrets in its code, text and outputs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

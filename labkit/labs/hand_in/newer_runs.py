@@ -1,7 +1,5 @@
 """Detection of a lab that has run again since its notebook was saved."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Mapping
 from pathlib import Path

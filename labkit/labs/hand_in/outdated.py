@@ -1,7 +1,5 @@
 """Detection of a saved lab whose cells come from different runs or parameters."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Conversion of printed text and HTML to Markdown that GitHub renders with the same text."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import textwrap

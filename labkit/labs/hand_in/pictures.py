@@ -1,7 +1,5 @@
 """Collection of the pictures that a notebook's HTML shows, and relocation of its links."""
 
-from __future__ import annotations
-
 import hashlib
 import mimetypes
 import os

@@ -1,7 +1,5 @@
 """Reduction of a notebook to its headings, the student's text and the results, one cell at a time."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import textwrap

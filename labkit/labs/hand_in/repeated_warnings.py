@@ -1,7 +1,5 @@
 """Removal of the warnings and the notes on the method that a notebook repeats below its tables."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

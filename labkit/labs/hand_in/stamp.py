@@ -1,7 +1,5 @@
 """The comment that marks a file as an unedited hand-in, and records the notebooks that it was made of."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

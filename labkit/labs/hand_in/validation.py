@@ -1,7 +1,5 @@
 """The checks of an export's notebooks and output."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path

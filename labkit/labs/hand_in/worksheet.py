@@ -1,7 +1,5 @@
 """The cells of a lab that have a role: questions, answers and the summary."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from typing import Any

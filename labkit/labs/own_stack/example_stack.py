@@ -1,7 +1,5 @@
 """The example Compose project that labs 4 and 6 measure by default."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

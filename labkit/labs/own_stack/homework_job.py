@@ -1,7 +1,5 @@
 """The calls of lab 4 that are not the kit's: the moves of the reads, the stored runs, the checks and the report."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Lab 4's chart of a kill, which counts writes as the audit does."""
 
-from __future__ import annotations
-
 import numpy as np
 import numpy.typing as npt
 from matplotlib.axes import Axes

@@ -1,7 +1,5 @@
 """Whether lab 4 may kill the primary in a replication mode, and how it recovers afterwards."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The evidence of lab 4's loss experiments, as its hand-in shows it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import pandas as pd

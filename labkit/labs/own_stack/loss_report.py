@@ -1,7 +1,5 @@
 """What lab 4 says about its kills. Each function takes the write loads by mode, whose audits have the results."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import pandas as pd

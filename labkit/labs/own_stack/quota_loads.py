@@ -1,7 +1,5 @@
 """Lab 4's comparison in which replicas can help: one more load in each step, with a CPU quota on every node."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any

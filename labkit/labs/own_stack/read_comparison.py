@@ -1,7 +1,5 @@
 """Lab 4's read loads, before and after the move. The table, the chart and the finding share their figures."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Why lab 4's throughput was what it was: each load's limit, and what would raise it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The scans of `check_reads` cannot show that: its single client may stay on one replica of a balancer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from labkit._internal.number_formatting import join_with_and

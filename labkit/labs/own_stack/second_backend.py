@@ -1,7 +1,5 @@
 """The command that starts lab 4's second backend, which keeps reading from the primary after the move."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """What lab 4 needs of a stack: before the first loads, before the move, and before a kill."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Lab 4's finding, limits and warnings, as functions of the read loads, those with a CPU quota, and the kills."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import pandas as pd

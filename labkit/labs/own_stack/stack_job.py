@@ -1,7 +1,5 @@
 """One execution of a lab on a Compose project: the student's, or else the example."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlsplit

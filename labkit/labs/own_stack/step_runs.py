@@ -1,7 +1,5 @@
 """Lab 4's dicts of runs: their keys, the step that each run stores, and the search for a project's stored runs."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

@@ -1,7 +1,5 @@
 """The page of a running lab, as its kernel knows it: the newest execution of each cell."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The distinction between a lab's cells and those that a student has added."""
 
-from __future__ import annotations
-
 import difflib
 import json
 import re

@@ -1,7 +1,5 @@
 """The runs that a cell shows without holding them in a variable, as `job.show_warnings()` does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

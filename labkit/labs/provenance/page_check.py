@@ -1,7 +1,5 @@
 """The check that a page shows one run for each step, and one value for each parameter."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Sequence
 from dataclasses import dataclass

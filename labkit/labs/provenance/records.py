@@ -1,7 +1,5 @@
 """The record of the runs and parameters that one execution of a cell used. It is an invisible output of the cell."""
 
-from __future__ import annotations
-
 from pydantic import AwareDatetime, BaseModel
 
 Conditions = frozenset[tuple[str, str]]

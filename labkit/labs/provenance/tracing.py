@@ -1,7 +1,5 @@
 """Derivation of a cell's record from its code, the notebook's variables and the runs that it has measured."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The variables that a cell reads and assigns, and the runs that a variable holds."""
 
-from __future__ import annotations
-
 import ast
 import itertools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Creates pgbench's four tables as `pgbench -i` does, with the rows generated on the server."""
 
-from __future__ import annotations
-
 from psycopg import errors
 
 from labkit._internal.remedies import make_text_remedy

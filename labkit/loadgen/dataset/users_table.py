@@ -4,8 +4,6 @@ A *generated* row is one whose id belongs to the recorded spec, even if the user
 user's. The table is never dropped, so its indexes, constraints, views and privileges stay.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Reports a running load's acknowledged writes to the callers that wait for them, each through a file of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """A time on which the local shards of a load agree while it runs, such as the end of its warm-up."""
 
-from __future__ import annotations
-
 from multiprocessing.context import BaseContext
 
 NOTICE_NS = 50_000_000

@@ -1,7 +1,5 @@
 """The transport for a load on the user's own HTTP API: any method, expected statuses, TLS and the key log."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -5,8 +5,6 @@ like k6's stages: each stage ramps from the previous value to its own in the giv
 step.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The one way to run a load in the background: start it, wait until it runs, stop it and collect its result."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from concurrent.futures import BrokenExecutor, wait

@@ -3,8 +3,6 @@
 A block is one timed period of load on one arm. An arm is one of the configurations that an experiment compares.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace

@@ -5,8 +5,6 @@ offset lies in an interval as wide as the round trip. The narrowest interval of 
 "Internet Time Synchronization: the Network Time Protocol", IEEE Transactions on Communications 39, 1991).
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import platform
 import time

@@ -3,8 +3,6 @@
 Each protocol subclasses `ConnectionSlot`: see postgres.py for libpq and http.py for HTTP.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import resource

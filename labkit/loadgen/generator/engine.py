@@ -7,8 +7,6 @@ then issues the next one. Errors never escape the loop: each becomes a record wi
 broken connection is reopened.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import os

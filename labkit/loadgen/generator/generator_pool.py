@@ -4,8 +4,6 @@ A load is split into shards: picklable specs that run in any `concurrent.futures
 pool on this machine. A distributed executor runs the shards on other machines.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import math

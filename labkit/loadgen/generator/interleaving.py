@@ -10,8 +10,6 @@ the backend, so each of their turns fills the queue first, and empties it afterw
 Several generators each keep one shard of every arm. They start a turn together, and measure exactly the same period.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """The recent statistics of a running load, collected in the caller's process from the files of all shards."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 Latencies are sent as histograms with buckets 2 % wide, so that shards can be pooled without averaging percentiles.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter, defaultdict

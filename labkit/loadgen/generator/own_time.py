@@ -1,7 +1,5 @@
 """Accounting of a load generator's own time: how long it was idle, and how long it was suspended."""
 
-from __future__ import annotations
-
 import sys
 import time
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ It uses `psycopg.pq`, the thin wrapper around libpq, so a request costs only lib
 few function calls. Short reads and inserts bypass libpq and cost even less: see wire_protocol.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import sys

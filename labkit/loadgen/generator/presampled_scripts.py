@@ -4,8 +4,6 @@ What such a script sends does not depend on the server's responses. Its runs are
 batches, each as a chain of `EncodedRequest`, which `LoadEngine` follows by itself as long as it knows the responses.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ function needs no privilege. It also distinguishes servers that all report the s
 pooler runs on each server's machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

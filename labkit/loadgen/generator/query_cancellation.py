@@ -5,8 +5,6 @@ for a synchronous replica ends only on a cancel request: neither statement_timeo
 affects it. The cancelled commit then succeeds with a warning, so any response that still arrives is discarded.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import threading

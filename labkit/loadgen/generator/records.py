@@ -1,7 +1,5 @@
 """Per-request records and their outcome codes, and buffers of fixed-size rows that are flushed to Parquet."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import struct

@@ -4,8 +4,6 @@
 statement completes, so the same event loop serves both scripts and single statements.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """Scripts compiled into executable steps. A load compiles each script once, and all its connections share it."""
 
-from __future__ import annotations
-
 import operator
 import sys
 from collections import deque

@@ -1,7 +1,5 @@
 """The transport for script workloads: it compiles the scripts and creates the connections that run them."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from random import Random

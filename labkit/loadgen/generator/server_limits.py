@@ -1,7 +1,5 @@
 """Reads the connection limits and timeouts that servers impose on the load's role. A load must stay within them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from labkit.clusters import sql

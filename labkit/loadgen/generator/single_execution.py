@@ -10,8 +10,6 @@ load, that would send the same writes again, and record only the second attempt.
 | any other | The task must arrive before a deadline, and sends nothing until then. |
 """
 
-from __future__ import annotations
-
 import sys
 import time
 import uuid

@@ -4,8 +4,6 @@ numpy samples their values in batches, and `LoadEngine` reads their results itse
 lookup therefore costs little more than a request of a built-in workload.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """A common interface for waiting on sockets: epoll on Linux, and poll elsewhere (macOS)."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import select

@@ -1,7 +1,5 @@
 """The specification of a load: picklable data that can be split into shards, whose results are then merged."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Choosing the target of each request, among all nodes or among those named in a route file that may change."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The targets of a load. Keep the imports minimal, because the HTTP service imports this module too."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

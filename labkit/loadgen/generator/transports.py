@@ -1,7 +1,5 @@
 """The interface between `LoadEngine` and a protocol (PostgreSQL or HTTP), and the choice of a load's transport."""
 
-from __future__ import annotations
-
 import typing
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any

@@ -6,8 +6,6 @@ replays the exchange so far into libpq, which then takes over. This module there
 messages. Only a response that ends with ReadyForQuery is simple, so a commit is never acknowledged earlier.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

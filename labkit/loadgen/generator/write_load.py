@@ -3,8 +3,6 @@
 Either labkit routes the writers to the primary, or they find the primary themselves as an application's clients do.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from labkit._internal.number_formatting import format_quantity

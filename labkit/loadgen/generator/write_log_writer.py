@@ -3,8 +3,6 @@
 A connection has at most one transaction in flight, and the transaction's key is the request's first parameter.
 """
 
-from __future__ import annotations
-
 from labkit.errors import BadInput
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import ConnectionSlot

@@ -1,7 +1,5 @@
 """Searches a body for text that may be written as JSON escapes. The body need not be valid JSON or UTF-8."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Finds the credentials in the response to a login: a token, cookies, or both."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

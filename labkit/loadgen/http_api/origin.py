@@ -1,7 +1,5 @@
 """The server of an HTTP API: its scheme, host and port, and how its certificate is verified."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Reads the responses of the user's API: compressed bodies, expected text, and the description of a failure."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Sequence

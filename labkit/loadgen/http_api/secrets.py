@@ -1,7 +1,5 @@
 """Keeps the passwords and tokens of HTTP requests out of messages, even if a response echoes them."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import re

@@ -3,8 +3,6 @@
 Every value is encoded for its place once, before the load. Rendering a request then costs one or two `%` operations.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """The workload that sends a weighted mix of request templates to an HTTP API."""
 
-from __future__ import annotations
-
 import itertools
 import secrets
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The arms of read experiments: which nodes serve reads, over how many connections. Imports no database driver."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

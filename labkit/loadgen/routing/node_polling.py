@@ -1,7 +1,5 @@
 """Continuous polling of nodes. Each node has its own connection and thread, so a hung node delays no other."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

@@ -1,7 +1,5 @@
 """Client-side load balancing policies, which pick the node for the next operation. Imports no database driver."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

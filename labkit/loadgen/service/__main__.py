@@ -8,8 +8,6 @@ the service finishes the requests in flight and stops, as on SIGTERM.
 In both cases, the service prints one line of JSON to standard output: `{"url": …}` or `{"error": …}`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc

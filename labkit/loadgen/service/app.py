@@ -3,8 +3,6 @@
 It uses Starlette, whose overhead per request is half that of FastAPI (docs/service.md).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Opening asyncpg connections from libpq connection strings."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import struct

@@ -1,7 +1,5 @@
 """Size and time limits for HTTP clients. By itself, uvicorn accepts headers of any length and waits indefinitely."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """The service's Prometheus metrics for connection pools, queries and HTTP requests."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """The service's set of connection pools: picks the node for each read, and avoids nodes that are down or lagging."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

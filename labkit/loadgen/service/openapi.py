@@ -3,8 +3,6 @@
 The document is generated from the models that validate requests, so the two cannot disagree.
 """
 
-from __future__ import annotations
-
 from html import escape
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """A wrapper around asyncpg's connection pool for one node that adds fair queueing, wait metrics and health checks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Starting and stopping the service as a child process."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import multiprocessing.connection

@@ -1,7 +1,5 @@
 """The service's configuration, which is passed to its process as JSON."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 

@@ -6,8 +6,6 @@ began and finished the request, in nanoseconds of CLOCK_MONOTONIC, which all pro
 the client's latency is spent in transit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from time import monotonic_ns
 from typing import Any

@@ -8,8 +8,6 @@ subclass of `ReadWorkload`. That module may import only the standard library, ba
 because the parameter classes and the HTTP service import it.
 """
 
-from __future__ import annotations
-
 import pkgutil
 from importlib import import_module
 

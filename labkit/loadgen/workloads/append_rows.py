@@ -1,7 +1,5 @@
 """Insert workloads. The client generates the keys, so that every acknowledged row can be looked up afterwards."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass

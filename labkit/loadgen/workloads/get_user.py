@@ -1,7 +1,5 @@
 """Point reads: one user by id."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from uuid import UUID

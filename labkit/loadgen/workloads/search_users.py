@@ -1,7 +1,5 @@
 """The workload that searches users by prefixes of their first and second names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import Any

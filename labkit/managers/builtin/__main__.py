@@ -1,7 +1,5 @@
 """Entry point of a cluster's watcher process: `python -m labkit.managers.builtin NAME`. See watcher.py."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A cluster under the built-in manager. Its state is read from the watcher's status file and log."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

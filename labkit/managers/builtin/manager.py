@@ -1,7 +1,5 @@
 """The code that puts a cluster under labkit's built-in HA manager, and restarts such a cluster."""
 
-from __future__ import annotations
-
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import startup_checks

@@ -10,8 +10,6 @@ lost, unless replication is synchronous. If the watcher can tell beforehand that
 restarts the old primary instead. No failover happens while the watcher is not running.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

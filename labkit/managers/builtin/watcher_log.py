@@ -3,8 +3,6 @@
 2026-12-17T17:20:42.123456Z pg1 detected: server closed the connection unexpectedly; connection refused
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime

@@ -5,8 +5,6 @@ promotion, but notices the result only in its next HA loop. The time at which th
 from PostgreSQL's log.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Patroni's configuration: a patroni.yml for each node, and the cluster-wide dynamic configuration stored in etcd."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from socket import SOMAXCONN

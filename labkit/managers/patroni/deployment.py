@@ -1,7 +1,5 @@
 """The processes of a Patroni cluster and their startup: etcd, the relays, and one Patroni per node."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Anyone who can write to etcd can make Patroni run commands as the servers' user 
 users of the machine must be kept out. A password alone would leave the peer ports and the maintenance API open.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from base64 import b64decode, b64encode

@@ -1,7 +1,5 @@
 """JSON requests to the local APIs of Patroni and etcd."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any

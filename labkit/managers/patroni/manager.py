@@ -8,8 +8,6 @@
 After step 2 the cluster belongs to Patroni: if `up` is interrupted, the next one continues from there.
 """
 
-from __future__ import annotations
-
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded import state

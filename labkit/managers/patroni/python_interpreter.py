@@ -10,8 +10,6 @@ folder has mode 0700, Patroni fails with exit code 255 and no message. So each c
    packages in labkit's folder below /var/tmp
 """
 
-from __future__ import annotations
-
 import compileall
 import functools
 import hashlib

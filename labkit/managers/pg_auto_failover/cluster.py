@@ -4,8 +4,6 @@ Failover phases are parsed from the monitor's log. The monitor logs its decision
 node's own log has only whole seconds and no date.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

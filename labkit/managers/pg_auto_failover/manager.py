@@ -8,8 +8,6 @@
 The adoption is complete once the monitor reports a healthy cluster.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 

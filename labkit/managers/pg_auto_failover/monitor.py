@@ -5,8 +5,6 @@ and `pg_autoctl run` would restart it after a crash. labkit runs it directly, so
 down when a fault kills it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ pg_autoctl runs `postgres -D DATA -p PORT -h ADDRESS`, so the server reads its s
 backups and pg_rewind copy that directory between nodes, so node-specific settings are kept outside it, in server.conf.
 """
 
-from __future__ import annotations
-
 import configparser
 import shutil
 from collections.abc import Mapping

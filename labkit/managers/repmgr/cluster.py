@@ -5,8 +5,6 @@ milliseconds, so repmgrd's log is used only for the one event that no server log
 primary dead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -8,8 +8,6 @@
 Every step is idempotent, so `up` runs the same steps for a cluster that repmgr already manages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

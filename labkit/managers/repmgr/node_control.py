@@ -1,7 +1,5 @@
 """One node under repmgr: its configuration files, the repmgr command, the repmgrd daemon and the server."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

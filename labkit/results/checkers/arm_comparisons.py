@@ -4,8 +4,6 @@ A difference in results has a known cause only if exactly one setting differs. A
 pairs from here. A run stores them in run.json, and its report begins with them.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Hashable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Checks that a run is complete and that its files are unchanged since they were recorded."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from labkit._internal.names import shorten_arm_name

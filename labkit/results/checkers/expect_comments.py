@@ -3,8 +3,6 @@
 The forms are `-- expect rows=1` and `-- expect column NAME is not null`; see docs/own_queries.md.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

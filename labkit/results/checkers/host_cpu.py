@@ -8,8 +8,6 @@ The machine's CPU time is counted in clock ticks, whereas that of a process is e
 few ticks: about 4 % over half a second on two cores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks of whether the servers kept up with the offered load. If they did, throughput understates their capacity."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

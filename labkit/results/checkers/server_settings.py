@@ -1,7 +1,5 @@
 """The server settings that decide a run's result: their values during the run, and whether commits were durable."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from labkit._internal import names

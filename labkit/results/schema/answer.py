@@ -1,7 +1,5 @@
 """The result of a run. The terminal, report, notebook, run list and JSON output all render this one record."""
 
-from __future__ import annotations
-
 import math
 from typing import Literal
 

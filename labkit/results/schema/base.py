@@ -1,7 +1,5 @@
 """The base class of all stored records, and the types and constants that they share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, Literal, Self
 

@@ -3,8 +3,6 @@
 Every block includes a breakdown of the host's CPU usage during the measurement.
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal, Self
 
 from pydantic import Field, PrivateAttr, model_validator

@@ -3,8 +3,6 @@
 The sessions write and read *registers*: test rows that each hold a version number, which grows with every write.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from labkit._internal import names

@@ -4,8 +4,6 @@ Some events hold measurements that explain why one server is slower than another
 speed.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Literal, Self
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """Blocks of measurements that labkit did not make: a table of requests, or another load generator's log."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

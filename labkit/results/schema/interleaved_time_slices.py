@@ -1,7 +1,5 @@
 """The result of loading several arms in short, alternating time slices."""
 
-from __future__ import annotations
-
 from typing import Annotated, Self
 
 from pydantic import Field, model_validator

@@ -1,7 +1,5 @@
 """Blocks of managed-failover: the fault injected into a managed cluster, and how its manager and writers reacted."""
 
-from __future__ import annotations
-
 from labkit._internal import names
 from labkit.results.schema.base import StoredModel
 from labkit.results.schema.blocks import FailoverBlockBase

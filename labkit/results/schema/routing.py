@@ -3,8 +3,6 @@
 A *route* is a way of spreading reads over the replicas: a client-side policy, libpq, or a load balancer.
 """
 
-from __future__ import annotations
-
 from labkit._internal import names
 from labkit.results.schema.base import StoredModel
 from labkit.results.schema.blocks import LoadBlock

@@ -1,7 +1,5 @@
 """The model of run.json: a run's parameters, environment and results."""
 
-from __future__ import annotations
-
 import datetime as dt
 import functools
 from collections import Counter

@@ -3,8 +3,6 @@
 Each class defines the event's description, and its labels in the timeline and in the outage chart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar
 

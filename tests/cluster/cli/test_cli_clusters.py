@@ -1,7 +1,5 @@
 """`labkit up | status | down | doctor` as a user sees them: output, exit codes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`labkit replicas`, `logs` and `psql`. test_provider_contract.py checks the underlying calls on every provider."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

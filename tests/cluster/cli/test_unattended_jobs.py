@@ -1,7 +1,5 @@
 """Unattended jobs: a killed job leaves no server and blocks no other job, and user data is never lost."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

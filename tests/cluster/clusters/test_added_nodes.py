@@ -1,7 +1,5 @@
 """Nodes that the user builds by hand: add_node, remove_node, Node.run, start with a signal, and the WAL archive."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The attach provider: servers that labkit did not start and knows only by their connection strings."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

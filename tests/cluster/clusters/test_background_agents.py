@@ -1,7 +1,5 @@
 """Background agents: `kill_all` finds and kills them and their orphaned children."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """docker-compose.yaml used without labkit, as its header comment describes."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import ipaddress

@@ -1,7 +1,5 @@
 """`labkit.compose` and `labkit.http` in a container, which sees neither the project's folder nor published ports."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import urllib.request

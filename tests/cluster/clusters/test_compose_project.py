@@ -1,7 +1,5 @@
 """`labkit.compose()` finds and controls the cluster of the user's project, and never deletes from it."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

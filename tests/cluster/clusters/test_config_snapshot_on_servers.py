@@ -1,7 +1,5 @@
 """The snapshot of server settings and indexes that a run records."""
 
-from __future__ import annotations
-
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.settings.config_snapshot import read_configurations
 from labkit.clusters.waiting import wait_until

@@ -1,7 +1,5 @@
 """`Node.configure` is all or nothing, and a paused or delayed replica is reported instead of waited for."""
 
-from __future__ import annotations
-
 import datetime as dt
 import warnings
 from concurrent.futures import ThreadPoolExecutor

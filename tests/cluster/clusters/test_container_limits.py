@@ -1,7 +1,5 @@
 """Limits on an engine that ignores some of them. The engine is real, and fields are dropped from its requests."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

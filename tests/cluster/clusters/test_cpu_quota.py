@@ -1,7 +1,5 @@
 """The CPU quota of embedded servers: what it allows, and that no server stays stopped or limited."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

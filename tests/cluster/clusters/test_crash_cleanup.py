@@ -1,7 +1,5 @@
 """An interrupted command leaves nothing that the next up or down cannot clean up."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

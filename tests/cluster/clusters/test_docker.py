@@ -1,7 +1,5 @@
 """The Docker provider beyond test_provider_contract.py, including bad input. The clusters are removed afterwards."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

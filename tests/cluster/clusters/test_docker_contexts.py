@@ -1,7 +1,5 @@
 """Which engine is used: DOCKER_HOST and docker contexts, by the SDK and by Compose alike."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

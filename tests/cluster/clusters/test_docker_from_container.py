@@ -1,7 +1,5 @@
 """The provider `docker` and the example stack, used from the container `lab`, whose paths the engine cannot see."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -1,7 +1,5 @@
 """The embedded provider on real servers: up, found again, more replicas, other settings, down."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

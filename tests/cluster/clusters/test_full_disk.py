@@ -1,7 +1,5 @@
 """Stopping, purging and `status` need no free space, and `up` reports why a server has exited."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A cluster stays usable if `up`, `configure` or `failover` is killed at any of its writes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

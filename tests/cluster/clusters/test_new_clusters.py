@@ -1,7 +1,5 @@
 """New clusters fold the case of all letters, sort in byte order, and let `node.url` create tables."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Node and Cluster on real servers: all state is queried from the server, and none is cached."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """A user's own postgresql.conf and pg_hba.conf in configs/postgresql/ work, or the error gives the cause."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """PostgreSQL 19, from a build that has the server and none of its tools: clusters, failover, WAIT FOR LSN, attached."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading

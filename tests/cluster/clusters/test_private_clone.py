@@ -1,7 +1,5 @@
 """Containers that mount the files of a clone made with umask 077, which their users cannot read."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The contract of every provider that owns its servers. Docker-specific tests are in test_docker.py."""
 
-from __future__ import annotations
-
 import os
 import time
 import warnings

@@ -1,7 +1,5 @@
 """Relays between nodes: forwarding, partitions, delays and dropped connections. A partition loses no bytes."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """labkit as root with Docker's default capabilities, and on a kernel without I/O counters."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """When labkit runs as root, servers run as another user, even if that user cannot enter the data folder."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -3,8 +3,6 @@
 On Linux every test also runs with the macOS branches forced. Segments are checked by id: other tests run meanwhile.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

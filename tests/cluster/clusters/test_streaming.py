@@ -1,7 +1,5 @@
 """The streaming replication experiment, run once on every provider."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

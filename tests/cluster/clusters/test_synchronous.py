@@ -1,7 +1,5 @@
 """`Cluster.synchronous` on real servers: the primary applies the requested replication setting."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Without `replicas`, `up` keeps the nodes of an existing cluster."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """`up` keeps the settings of an existing cluster, or changes them all or nothing. Concurrent calls share no port."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """The same configuration and operations on every other PostgreSQL version installed on this machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The checks of every server exercise accept a correct solution and reject wrong ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

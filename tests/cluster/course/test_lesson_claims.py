@@ -1,7 +1,5 @@
 """Claims about PostgreSQL that the lessons make and that no experiment demonstrates."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 

@@ -1,7 +1,5 @@
 """The lessons' interactive demos on real servers: each action has the effect that the lesson describes."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

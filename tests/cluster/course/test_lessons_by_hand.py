@@ -1,7 +1,5 @@
 """What a student sees after each step of lessons 11 and 13, on real servers."""
 
-from __future__ import annotations
-
 import pytest
 from fixtures.demos import press_button
 

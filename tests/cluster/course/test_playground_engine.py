@@ -1,7 +1,5 @@
 """The playground's engine, used as its page uses it. The tests share one engine, and each leaves it healthy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The playground, played in a real browser by clicking what its hints ask for."""
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Iterator

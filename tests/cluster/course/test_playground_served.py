@@ -1,7 +1,5 @@
 """`labkit playground` admits only its own page, survives bad connections, and cleans up however it exits."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Exercises in a lesson on real servers: the model solution is typed into the card."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """CPU budgets on real containers, and what is refused before any server starts."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

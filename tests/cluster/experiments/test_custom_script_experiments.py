@@ -1,7 +1,5 @@
 """Custom scripts in experiments: on labkit's clusters with their own tables, and read-only on attached servers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

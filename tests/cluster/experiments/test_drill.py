@@ -1,7 +1,5 @@
 """The failover drill, step by step as a student runs it in a notebook, and abandoned drills."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The durability matrix on real servers: a slice of it, interrupted in the middle and resumed."""
 
-from __future__ import annotations
-
 import pytest
 from fixtures.command_line import invoke
 

@@ -1,7 +1,5 @@
 """Each cause of a slower replica is provoked on real servers. Times vary with the machine, so evidence is asserted."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

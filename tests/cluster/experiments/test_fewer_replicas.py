@@ -1,7 +1,5 @@
 """A student adds replicas in one lesson, then continues with a lesson that needs fewer."""
 
-from __future__ import annotations
-
 import pytest
 
 import labkit

@@ -1,7 +1,5 @@
 """k6 as the load generator on a real service: its summary becomes a block, and it exits with labkit."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import BrokenExecutor

@@ -1,7 +1,5 @@
 """`make report` with its own configuration, on embedded servers and in Docker."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A managed cluster whose primary is partitioned but reachable by clients: what writers and the audit observe."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Failover by an external manager: labkit has only connection strings, and the tests promote manually."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """Managed failover trials on parallel clusters: every trial is recorded, and SIGTERM stops all clusters."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

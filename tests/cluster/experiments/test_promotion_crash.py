@@ -1,7 +1,5 @@
 """Promotion crashes on real servers: for each cause, the error, the preflight warning and the repair."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

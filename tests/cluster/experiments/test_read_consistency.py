@@ -1,7 +1,5 @@
 """Read consistency on real servers: each anomaly appears under the policies that allow it, and only there."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

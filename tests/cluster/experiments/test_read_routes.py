@@ -1,7 +1,5 @@
 """Routing of reads to real replicas: policies, health and lag checks, and libpq's load balancing."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import get_args

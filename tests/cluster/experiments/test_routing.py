@@ -1,7 +1,5 @@
 """Routes to the replicas on real servers and balancers: normal rounds, every failure once, and the answer."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sessions on real servers: every operation is recorded, and LSN tokens give read-your-writes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pandas as pd

@@ -1,7 +1,5 @@
 """configure, synchronous, promote, repoint and failover on Compose projects. psql in the containers checks them."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 from collections.abc import Iterator

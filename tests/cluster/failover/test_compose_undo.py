@@ -1,7 +1,5 @@
 """check, failover and undo_failover on stacks with the traits of tutorials. psql in the containers checks them."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime as dt
 import json

@@ -1,7 +1,5 @@
 """Manual promotions create histories with the same timeline ID and LSNs. Lost commits must still be reported."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Failover end to end: kill the primary under a write load, promote a replica, repoint the rest, audit the rows."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

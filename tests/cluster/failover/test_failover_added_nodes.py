@@ -1,7 +1,5 @@
 """Failover, switchover and rejoin beside added nodes, and beside other standbys that can acknowledge commits."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands after a failover: nothing is forgotten, nothing hangs, and the next step works."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

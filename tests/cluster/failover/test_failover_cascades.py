@@ -1,7 +1,5 @@
 """Failover, switchover and rejoin of a cluster with cascaded and delayed replicas."""
 
-from __future__ import annotations
-
 import pytest
 
 from labkit.clusters import fault_injection, sql

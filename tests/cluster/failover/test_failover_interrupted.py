@@ -1,7 +1,5 @@
 """Failovers interrupted between and inside steps: `status` reports them, and the next failover resumes them."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

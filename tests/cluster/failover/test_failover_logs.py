@@ -1,7 +1,5 @@
 """A failover draws no conclusion from a missing log line, unless the line would have been there."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from pathlib import Path

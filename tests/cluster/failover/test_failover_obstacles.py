@@ -1,7 +1,5 @@
 """Failover after a lowered setting, beside a blocking reader or a full disk; and what `status` reports."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """A failover treats partitioned nodes as unresponsive. Only without fencing do they keep serving their clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from labkit._internal.number_formatting import MIB

@@ -1,7 +1,5 @@
 """Failover while a replica has a pending manual promotion: a second primary is never created."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

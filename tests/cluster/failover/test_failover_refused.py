@@ -1,7 +1,5 @@
 """Failovers that must be refused, invalid parameters, and the audit of tampered rows."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

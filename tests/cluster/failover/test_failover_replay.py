@@ -1,7 +1,5 @@
 """WAL positions are recorded during real failovers, and their replay is compared with the audit."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Cluster states in which a naive failover would silently lose commits or create two primaries."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

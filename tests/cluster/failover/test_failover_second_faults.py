@@ -1,7 +1,5 @@
 """A second fault accompanies the loss of the primary: lost commits are still reported, and new commits complete."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

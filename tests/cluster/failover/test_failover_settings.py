@@ -1,7 +1,5 @@
 """Settings in a failover: reading a dead server's, restoring them after a rejoin, and checking a candidate's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Failover with unreliable evidence: an unknown WAL position, stale settings, or hanging servers."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

@@ -1,7 +1,5 @@
 """`cluster.failover()`, `labkit failover` and `FailoverSteps` reach the same verdict in the same state."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from functools import partial

@@ -1,7 +1,5 @@
 """A rejoin or rebuild keeps the node's own configuration, and the mount points in its data directory."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess

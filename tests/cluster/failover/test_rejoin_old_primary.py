@@ -1,7 +1,5 @@
 """Rejoining: a replica becomes a synchronous standby only once it streams, and discarded commits are reported."""
 
-from __future__ import annotations
-
 import contextlib
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A replica whose replication password is missing or wrong: the error names the password, and its remedy works."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 

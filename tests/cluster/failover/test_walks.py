@@ -1,7 +1,5 @@
 """Random walks over cluster operations and faults, with invariants checked after every step."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

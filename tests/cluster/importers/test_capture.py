@@ -1,7 +1,5 @@
 """`labkit capture` on an attached server recovers the known statement mix of a sample shop."""
 
-from __future__ import annotations
-
 import csv
 import itertools
 import json

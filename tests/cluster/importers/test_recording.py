@@ -1,7 +1,5 @@
 """`labkit.record`: samples of a real cluster, with the requests from another tool's log on the same time axis."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """docker stats for the containers of a Compose project that are not nodes, on a real Docker engine."""
 
-from __future__ import annotations
-
 import dataclasses
 import subprocess
 import time

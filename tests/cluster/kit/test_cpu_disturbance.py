@@ -1,7 +1,5 @@
 """CPU accounting on real servers: disturbance by another program, and intervention rounds after a run."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

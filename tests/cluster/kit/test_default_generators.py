@@ -1,7 +1,5 @@
 """How many load generators a load test gets by default on a large machine, and which of them it keeps."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Shards in any executor: a Dask scheduler with two workers. test_distributed_hosts.py gives each a process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

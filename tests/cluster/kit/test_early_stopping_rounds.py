@@ -1,7 +1,5 @@
 """Early stopping: rounds end at the target precision or at the time limit."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

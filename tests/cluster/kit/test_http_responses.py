@@ -1,7 +1,5 @@
 """`send()`, a login and a load judge a response alike, and limit its size."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import gzip

@@ -1,7 +1,5 @@
 """Requests of `labkit.http` as the workload of `load_test` and `background_load`, checked against the server's log."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import socket

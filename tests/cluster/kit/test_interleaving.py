@@ -1,7 +1,5 @@
 """Comparisons in short interleaved turns, the fallback to rounds, and the metrics of short blocks."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

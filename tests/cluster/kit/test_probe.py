@@ -1,7 +1,5 @@
 """The probe of `labkit.fit_users` loads the backend as a load test does, without work of its own for each request."""
 
-from __future__ import annotations
-
 import json
 import resource
 import socket

@@ -1,7 +1,5 @@
 """labkit's pytest plugin as other projects use it, and the cleanup of temporary clusters."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

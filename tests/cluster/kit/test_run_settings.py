@@ -1,7 +1,5 @@
 """A run shows the server settings that decide its result, and warns if it measured commits without fsync."""
 
-from __future__ import annotations
-
 import labkit
 from labkit.analysis.summaries import plain_text
 from labkit.clusters.waiting import wait_until

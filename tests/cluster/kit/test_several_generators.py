@@ -1,7 +1,5 @@
 """Turns that several load generators take together, and loads during which the generators are idle or suspended."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Temporary clusters as an application's tests use them: URLs, faults, failover and reset."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

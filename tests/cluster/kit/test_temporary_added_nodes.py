@@ -1,7 +1,5 @@
 """Nodes that a test adds to a temporary cluster, with faults, snapshot and reset."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A temporary cluster's isolation from libpq environment variables and from programs that want its ports."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

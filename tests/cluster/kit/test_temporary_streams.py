@@ -1,7 +1,5 @@
 """Replicas of a temporary cluster stream directly until the first delay or partition, and again after a reset."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import threading

@@ -1,7 +1,5 @@
 """The metrics of a comparison in turns: each arm's own memory and connections, and CPU use on a slow Docker engine."""
 
-from __future__ import annotations
-
 import sys
 import time
 

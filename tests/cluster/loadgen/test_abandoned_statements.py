@@ -1,7 +1,5 @@
 """Statements that a load abandons also end on the server, including commits that wait for an absent replica."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Writers on real servers: the write log records the true outcome of every transaction."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Iterator

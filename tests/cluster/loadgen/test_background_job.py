@@ -1,7 +1,5 @@
 """A background load starts, stops and reports its errors alike in a thread and in a worker process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

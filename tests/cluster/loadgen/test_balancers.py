@@ -3,8 +3,6 @@
 Each test leaves the cluster healthy, possibly with another primary. The last test stops the cluster and balancers.
 """
 
-from __future__ import annotations
-
 import http.server
 import json
 import os

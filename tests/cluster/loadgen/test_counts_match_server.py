@@ -1,7 +1,5 @@
 """Recorded requests and rows match the counters of pg_stat_statements exactly."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from fixtures.clusters import MakeCluster

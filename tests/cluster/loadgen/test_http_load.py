@@ -1,7 +1,5 @@
 """Load over HTTP against a real server: correct, wrong and error responses, and closed connections."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """HTTP servers that close, die, hang or respond in fragments: failures are recorded, and the load continues."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The load generator against real servers: no record is lost, nothing hangs, and failures are recorded."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The load generator measures correctly: a stall, a server compared with itself, and a rate above capacity."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Writers that find the primary by themselves, as users' clients do with all hosts in one connection string."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

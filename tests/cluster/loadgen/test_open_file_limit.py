@@ -1,7 +1,5 @@
 """labkit's programs under a low soft limit on open files, and with descriptors that select() refuses."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

@@ -1,7 +1,5 @@
 """labkit's evaluation of pgbench expressions, compared with real pgbench: values, errors and distributions."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Callable

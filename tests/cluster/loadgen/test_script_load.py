@@ -1,7 +1,5 @@
 """Script workloads on real servers: execution, result checks and error handling."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import threading

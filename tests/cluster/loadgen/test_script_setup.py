@@ -1,7 +1,5 @@
 """Setup files that create tables, on real servers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Loads on servers with limits or slow responses: limits are honoured, and the run reports which node failed."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Iterator

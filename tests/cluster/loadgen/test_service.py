@@ -1,7 +1,5 @@
 """The HTTP service's responses: endpoints, errors, headers and metrics."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The HTTP service's limits on misbehaving clients, and the `labkit service` command."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import signal

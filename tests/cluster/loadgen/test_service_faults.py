@@ -1,7 +1,5 @@
 """The HTTP service under faults: failed nodes, a full queue, SIGTERM and a killed parent."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The service checked by third-party tools: schemathesis for OpenAPI, and Prometheus for the metrics."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

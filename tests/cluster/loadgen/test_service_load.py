@@ -1,7 +1,5 @@
 """The load generator against the real HTTP service, with every response checked."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Short reads bypass libpq. Any other server response is recorded exactly as it would be with libpq."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 from pathlib import Path

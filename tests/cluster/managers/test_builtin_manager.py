@@ -1,7 +1,5 @@
 """The built-in failover as a manager: automatic recovery, partitioned nodes, and its limits."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

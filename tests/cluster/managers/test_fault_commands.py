@@ -1,7 +1,5 @@
 """Attached servers that are failed and repaired by the user's commands, and written to through the user's pooler."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import shutil

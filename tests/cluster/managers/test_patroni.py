@@ -1,7 +1,5 @@
 """Patroni on a labkit cluster: takeover, failover, status and configuration. The tests share one cluster."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """pg_auto_failover on a labkit cluster: takeover, faults, status and configuration. The tests share one cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

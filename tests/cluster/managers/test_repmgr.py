@@ -1,7 +1,5 @@
 """Clusters managed by repmgr: failover, rejoin and the choice of candidate. All tests share one cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from dataclasses import replace

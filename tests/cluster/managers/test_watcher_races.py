@@ -1,7 +1,5 @@
 """The built-in manager's watcher, run step by step so that faults occur at the worst moment."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """labkit's container metrics compared with `docker stats` and with the files of the container's cgroup."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import threading

@@ -3,8 +3,6 @@
 The engine is real. labkit is made to see another kernel release, core count, load average and CPU time of its own.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

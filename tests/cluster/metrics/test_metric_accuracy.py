@@ -4,8 +4,6 @@ The other metrics are compared in test_sampling.py (CPU, connections, lag), test
 test_service.py (pools) and test_docker_stats.py (containers).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

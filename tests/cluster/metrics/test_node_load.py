@@ -1,7 +1,5 @@
 """The load of a node: n tasks that never sleep are a load of n, however many cores they get."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

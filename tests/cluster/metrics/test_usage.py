@@ -1,7 +1,5 @@
 """A node's reported CPU and memory usage, checked against known work."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from pathlib import Path

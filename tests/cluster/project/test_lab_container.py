@@ -1,7 +1,5 @@
 """`docker compose up lab`, and commands in its image."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ The `python` blocks of a page run in order as one program, in an empty folder an
 that defines test functions runs under pytest. test_manual_links.py checks that no example lacks its fence.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -1,7 +1,5 @@
 """The class setup of docs/teaching.md: resource limits are honoured, and work is graded and collected safely."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

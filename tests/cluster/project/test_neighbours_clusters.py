@@ -1,7 +1,5 @@
 """Clusters on a shared machine: other users cannot hold locks, a taken port loses no data, and no memory leaks."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

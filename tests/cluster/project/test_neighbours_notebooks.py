@@ -1,7 +1,5 @@
 """In a real JupyterLab, other users can neither read a student's notebooks nor connect to the kernel."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

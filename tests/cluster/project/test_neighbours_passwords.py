@@ -1,7 +1,5 @@
 """A neighbour listens on the port of a dead primary and asks for passwords in clear text."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A neighbour listens on the port of a server that a manager has lost."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """A student opens runs that a neighbour has handed over."""
 
-from __future__ import annotations
-
 import csv
 import shutil
 

@@ -1,7 +1,5 @@
 """Scripts that a neighbour hands over."""
 
-from __future__ import annotations
-
 from fixtures.os_users import User
 
 

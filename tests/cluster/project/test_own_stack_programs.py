@@ -4,8 +4,6 @@ Only names, sizes and durations are replaced. tests/notebooks/test_labs.py runs 
 tests/cluster/failover/test_compose_undo.py tests the undo of a failover.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """After typical use, labkit has patched no other library, and has left Python's hooks alone."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

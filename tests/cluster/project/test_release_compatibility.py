@@ -1,7 +1,5 @@
 """Data stored by earlier releases still works: their runs are readable, and their clusters start intact."""
 
-from __future__ import annotations
-
 import shutil
 import tarfile
 from collections.abc import Callable, Iterator, Mapping

@@ -4,8 +4,6 @@ They find `sys.platform == "darwin"`, no /proc or /sys, no Linux-only functions,
 unprivileged user has on macOS. The kernel, PostgreSQL, third-party packages and `python -I` still behave as on Linux.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select

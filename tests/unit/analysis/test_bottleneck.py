@@ -1,7 +1,5 @@
 """A bottleneck is identified by an intervention that raises throughput, never by utilization alone."""
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import Any

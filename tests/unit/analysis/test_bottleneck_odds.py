@@ -1,7 +1,5 @@
 """Simulated error rates and power of bottleneck detection, as documented in the `bottleneck` module."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A change is the ratio of the two figures beside it, and those are the figures of the data."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

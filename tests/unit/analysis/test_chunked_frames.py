@@ -1,7 +1,5 @@
 """Runs that are too long to fit in memory are read in chunks, with the same results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Comparisons of arms and of runs: their statistics, their summaries, and when they are inconclusive."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import Any

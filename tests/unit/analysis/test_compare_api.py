@@ -1,7 +1,5 @@
 """`labkit.compare`: an assertion on the returned frame passes only if the runs support it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

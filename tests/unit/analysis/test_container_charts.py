@@ -1,7 +1,5 @@
 """Which containers of a Compose project the charts show, in which colours, and when one is called the bottleneck."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The diagnosis of a slower replica names a cause only when plans, buffer counts and timings support it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

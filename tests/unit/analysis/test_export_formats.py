@@ -1,7 +1,5 @@
 """Exports: other tools read back the same values that the run contains."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The data frames of a synthetic run reproduce the values it was generated from."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Which parameters choose interleaved turns, and how their results and failures are reported."""
 
-from __future__ import annotations
-
 import pytest
 from fixtures.synthetic_runs import sample_of
 

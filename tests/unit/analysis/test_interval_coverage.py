@@ -3,8 +3,6 @@
 docs/statistics.md shows these figures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Exact binomial bounds and t intervals satisfy their definitions."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

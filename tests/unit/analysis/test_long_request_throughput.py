@@ -1,7 +1,5 @@
 """Throughput, its confidence interval and the Little's law check stay correct when requests last as long as a block."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

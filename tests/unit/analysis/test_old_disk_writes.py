@@ -1,7 +1,5 @@
 """Disk writes that came from the overcounting kernel counter are not measured, and their runs stay valid."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from fixtures.synthetic_runs import MakeRun

@@ -1,7 +1,5 @@
 """Which errors and outages of a load test an operation excuses, on synthetic runs of 20 s at 100 requests/s."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every metric of a load over time, in one chart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

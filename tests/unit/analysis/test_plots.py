@@ -1,7 +1,5 @@
 """Figures show arms side by side on one scale, label their units, and leave matplotlib's settings unchanged."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterator

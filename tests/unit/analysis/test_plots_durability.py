@@ -1,7 +1,5 @@
 """The figures of the durability matrix and of the cost of synchronous commits."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Replays of recorded failovers, and of simulated ones in which the true loss is known at every moment."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import shutil

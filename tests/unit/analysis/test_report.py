@@ -1,7 +1,5 @@
 """The HTML page of an executed notebook, and its tables; no kernel is needed."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The captions on a server in the animation claim no more than is known."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

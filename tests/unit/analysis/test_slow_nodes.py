@@ -1,7 +1,5 @@
 """A node that is too slow for the sampler is down only while it serves nobody. The runs are synthetic, of 20 s."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A run's summary never claims more than its confidence intervals, rounds or trials support."""
 
-from __future__ import annotations
-
 import math
 import re
 import shutil

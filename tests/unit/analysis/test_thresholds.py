@@ -1,7 +1,5 @@
 """Thresholds and labels, on synthetic runs with known values."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from xml.etree import ElementTree

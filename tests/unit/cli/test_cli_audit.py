@@ -1,7 +1,5 @@
 """Output and exit codes of `labkit audit` for runs with many trials or without a write log. No server."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """labkit run, runs, report, compare: input validation, run lookup and the run list."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

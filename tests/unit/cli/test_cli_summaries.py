@@ -1,7 +1,5 @@
 """Terminal output: the 15-line summary, the full report, and the help."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The sanitizer of JupyterLab's HTML export removes active content, and keeps the text around it."""
 
-from __future__ import annotations
-
 import pytest
 from bs4 import BeautifulSoup
 from nbconvert.filters import markdown2html

@@ -1,7 +1,5 @@
 """`labkit lab`: the user's editable copies of the notebooks, and the read-only originals."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

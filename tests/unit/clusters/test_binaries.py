@@ -1,7 +1,5 @@
 """Selection of the PostgreSQL binaries, tested with fake installations."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

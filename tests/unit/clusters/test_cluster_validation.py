@@ -1,7 +1,5 @@
 """Validation of cluster specs, ports and attach files before any server starts."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

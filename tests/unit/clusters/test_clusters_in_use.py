@@ -1,7 +1,5 @@
 """labkit down, failover, rejoin and replicas refuse a cluster that an experiment has reserved, and only that one."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Callable, Iterator

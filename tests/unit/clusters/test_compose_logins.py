@@ -1,7 +1,5 @@
 """Passwords are removed from the log of a Compose project's server."""
 
-from __future__ import annotations
-
 import pytest
 
 from labkit._internal.secret_masking import redact_passwords

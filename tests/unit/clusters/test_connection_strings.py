@@ -1,7 +1,5 @@
 """Parsing of $LABKIT_ATTACH: URIs, YAML files, libpq services and Patroni's REST API."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

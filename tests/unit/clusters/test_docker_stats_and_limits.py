@@ -1,7 +1,5 @@
 """Docker without a daemon: statistics on cgroup v1 and v2, resource limits, and version checks."""
 
-from __future__ import annotations
-
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path

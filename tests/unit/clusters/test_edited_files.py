@@ -1,7 +1,5 @@
 """A user's edits of an installed configuration file survive the next installation."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

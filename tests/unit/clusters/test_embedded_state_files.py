@@ -1,7 +1,5 @@
 """The state files of an embedded cluster."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A data folder whose file system ignores or refuses chmod, such as /mnt/c in WSL2, is detected by trying chmod."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

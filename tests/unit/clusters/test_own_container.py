@@ -1,7 +1,5 @@
 """What labkit finds out from inside a container: its ID, the host's paths, and the server behind `localhost`."""
 
-from __future__ import annotations
-
 import pickle
 import socket
 from pathlib import Path

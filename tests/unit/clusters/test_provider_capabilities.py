@@ -1,7 +1,5 @@
 """The capabilities that providers declare before they are loaded match their real node controls."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Queries to a server that may die partway through its response."""
 
-from __future__ import annotations
-
 import socket
 from types import SimpleNamespace
 

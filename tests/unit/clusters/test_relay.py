@@ -1,7 +1,5 @@
 """The TCP relay between nodes: data, closes and resets at one end of a connection reach the other end."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """CPU use by other programs: every experiment records it and warns about it next to the answer."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Connection URLs preserve every connection parameter and hide passwords in their repr."""
 
-from __future__ import annotations
-
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 

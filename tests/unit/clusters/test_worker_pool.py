@@ -1,7 +1,5 @@
 """Starting workers leaves the caller's environment as it was, for its later subprocesses too."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Ways of using runs, modules and functions that a list of names and signatures cannot check."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import pickle

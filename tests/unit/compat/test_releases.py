@@ -1,7 +1,5 @@
 """The last release's interface and every release's stored fields, as listed in tests/releases, still exist."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The names of the package `labkit`: its functions, and what it lists and imports."""
 
-from __future__ import annotations
-
 import inspect
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """The course: ordered lessons whose links work in every notebook viewer."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

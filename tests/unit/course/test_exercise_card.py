@@ -1,7 +1,5 @@
 """Exercises in a lesson, without a browser or a server: declarations, clicks on the card, and saved progress."""
 
-from __future__ import annotations
-
 import os
 import re
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A lesson does not praise a guess that its run refutes or cannot judge, and luck does not complete a quest."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

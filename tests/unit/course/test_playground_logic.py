@@ -1,7 +1,5 @@
 """Playground logic that needs no server, and the tailing of the write log."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from pathlib import Path

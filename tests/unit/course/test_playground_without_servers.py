@@ -1,7 +1,5 @@
 """The playground's behaviour that needs no server: argument checks, the idle timer and the frame history."""
 
-from __future__ import annotations
-
 import socket
 import time
 

@@ -1,7 +1,5 @@
 """Grading of exercises on recorded runs: correct, wrong and missing answers and predictions."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

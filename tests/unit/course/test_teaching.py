@@ -1,7 +1,5 @@
 """The grading scripts in docs/teaching.md work as documented."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

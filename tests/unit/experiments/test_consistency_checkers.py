@@ -1,7 +1,5 @@
 """The consistency checkers find every read anomaly, and none in a linearizable history."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import NamedTuple

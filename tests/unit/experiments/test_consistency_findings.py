@@ -1,7 +1,5 @@
 """Findings about read policies on synthetic runs: each follows from the data, or is reported as unknown."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

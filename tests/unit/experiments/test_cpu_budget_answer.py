@@ -1,7 +1,5 @@
 """The cpu-budget summary claims a gain or a loss only if the confidence interval supports it."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from fixtures.synthetic_runs import MakeRun, as_if_asked, sample_of

@@ -1,7 +1,5 @@
 """Properties of every experiment's summary, for complete, interrupted and disturbed runs."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The answers of durability-matrix, quorum-commit and promotion-crash claim no more than was measured."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

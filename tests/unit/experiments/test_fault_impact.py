@@ -1,7 +1,5 @@
 """The impact of a fault on reads, measured on synthetic requests."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The managed-failover answer follows from synthetic trials and agrees with the tables."""
 
-from __future__ import annotations
-
 import random
 import re
 from typing import Any

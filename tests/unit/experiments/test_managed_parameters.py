@@ -1,7 +1,5 @@
 """The parameters of managed-failover, and the unsupported combinations that it skips by name."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

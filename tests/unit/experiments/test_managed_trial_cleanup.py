@@ -1,7 +1,5 @@
 """Retries, cleanup and waits in managed-failover trials whose cluster fails to start or to recover."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NoReturn

@@ -1,7 +1,5 @@
 """The max-throughput answer for complete and interrupted searches, and the reasons why a trial failed."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

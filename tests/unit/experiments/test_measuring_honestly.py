@@ -1,7 +1,5 @@
 """The measuring-honestly answer reports the run's result, even when the lesson expects another."""
 
-from __future__ import annotations
-
 import re
 
 import pandas as pd

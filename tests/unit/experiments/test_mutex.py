@@ -1,7 +1,5 @@
 """The round-robin mutex: the measured cost of a pick, and the cost needed to explain the original report."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """The sufficient pool size is reported only when the sweep shows it, and queueing theory only when the model fits."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The queueing models agree with known closed forms, mean value analysis and a simulation."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections import deque

@@ -1,7 +1,5 @@
 """Session read policies: the guarantee of each, and how token-any breaks it. Tests set the replay positions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Which replicas are eligible to serve reads, given their last polled status."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

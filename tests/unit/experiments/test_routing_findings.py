@@ -1,7 +1,5 @@
 """Findings of the routing experiment, on synthetic runs with known values."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The stopping rule for the steady-state rounds of a route."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Commands for batch jobs: `labkit runs` reports which runs are valid, and `labkit clean` deletes old ones."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Confidence intervals under sequential stopping: rounds end as soon as the interval is narrow enough."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

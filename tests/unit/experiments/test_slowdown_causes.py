@@ -1,7 +1,5 @@
 """A run explains a difference between its arms only from evidence recorded on the slower side."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The streaming-replication report: legible figures, and an answer with exact counts."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 

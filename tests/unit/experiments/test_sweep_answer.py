@@ -1,7 +1,5 @@
 """The answer of a concurrency sweep claims a knee or a decline only where the measurements support one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

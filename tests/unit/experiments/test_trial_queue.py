@@ -1,7 +1,5 @@
 """`TrialQueue` distributes managed-failover trials among clusters that run in parallel."""
 
-from __future__ import annotations
-
 from labkit.experiments.managed_failover.parameters import ManagedFailover
 from labkit.experiments.managed_failover.runner import TrialQueue
 

@@ -1,7 +1,5 @@
 """The Universal Scalability Law: fits recover known parameters, and their intervals have the stated coverage."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Choice of the replica to promote: the ranking, each manager's rule, and the reasons to refuse."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Promotion rules: when a failover is refused, and that no acknowledged commit is lost otherwise."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

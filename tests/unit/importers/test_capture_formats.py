@@ -1,7 +1,5 @@
 """labkit capture reads the same calls from every wrapper, and attributes durations and databases."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

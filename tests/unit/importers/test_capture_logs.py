@@ -1,7 +1,5 @@
 """labkit capture on realistic server logs, without a server."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Importing external measurements as a run: from a DataFrame, and from pgbench, k6 and JMeter logs."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

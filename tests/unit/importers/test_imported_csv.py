@@ -1,7 +1,5 @@
 """The CSV reader: rows, line numbers and refusals do not depend on where a chunk ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from labkit._internal import text_decoding

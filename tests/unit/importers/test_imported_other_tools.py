@@ -1,7 +1,5 @@
 """`labkit import` names the load generator whose output it cannot read, and the manual's recipes import its log."""
 
-from __future__ import annotations
-
 import gzip
 import re
 from pathlib import Path

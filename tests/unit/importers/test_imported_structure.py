@@ -1,7 +1,5 @@
 """Imported logs: which rows count, how many tests a file holds, its encoding, and the causes of refusals."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import json

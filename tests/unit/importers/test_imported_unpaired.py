@@ -1,7 +1,5 @@
 """A comparison of imported variants covers every request, whatever the number and length of their logs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """k6 summaries: every format gives the same figures, which appear beside labkit's own."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Errors carry structured fields, which are formatted differently for Python, notebooks and the shell."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import pickle

@@ -1,7 +1,5 @@
 """Atomic file replacement and lock files."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

@@ -1,7 +1,5 @@
 """Input files: common encodings give the same text, and size and YAML expansion are limited."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """SIGTERM raises once, like Ctrl-C, and ends the process at once when nothing is running."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

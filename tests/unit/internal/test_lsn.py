@@ -1,7 +1,5 @@
 """Conversion between integer LSNs and PostgreSQL's text format, and WAL segment ranges."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

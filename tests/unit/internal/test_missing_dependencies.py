@@ -1,7 +1,5 @@
 """A dependency may be missing, for example after `git pull`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Project conventions that can be checked automatically: layout, public names and pinned versions."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

@@ -1,7 +1,5 @@
 """Replication modes such as `ANY 1`, and their translation to and from synchronous_standby_names."""
 
-from __future__ import annotations
-
 import pytest
 
 from labkit._internal.sync_replication_setting import SyncReplicationSetting

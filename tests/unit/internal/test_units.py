@@ -1,7 +1,5 @@
 """Number formatting: plurals, significant digits and thousands separators."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

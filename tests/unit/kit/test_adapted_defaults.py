@@ -1,7 +1,5 @@
 """Defaults adapt to explicit parameters, and each adaptation is reported in one line."""
 
-from __future__ import annotations
-
 import pytest
 
 from labkit import ConcurrencySweep, DurabilityMatrix, MaxThroughput, MeasuringHonestly, ReadScaling, ThroughAService

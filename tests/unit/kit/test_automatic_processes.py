@@ -1,7 +1,5 @@
 """How many load generators `processes="auto"` starts."""
 
-from __future__ import annotations
-
 import math
 import os
 

@@ -1,7 +1,5 @@
 """Parameters: names, types, ranges and combinations are validated together, whatever their source."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

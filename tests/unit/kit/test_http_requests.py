@@ -1,7 +1,5 @@
 """`labkit.http`: templates, the login and `send`, against a small server on loopback."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import socket

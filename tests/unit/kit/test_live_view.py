@@ -1,7 +1,5 @@
 """The live chart of a running load is labelled, follows time, and stays readable when the load changes."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Parameters are given as scalars, parsed once into typed values, and serialized back unchanged."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from typing import Any

@@ -1,7 +1,5 @@
 """The plugin's options, in each form of pytest's configuration."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

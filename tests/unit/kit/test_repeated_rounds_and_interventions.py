@@ -1,7 +1,5 @@
 """Repetition of disturbed rounds, and intervention rounds that change one factor each. No server is needed."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Properties of arrival schedules and of their split into shards."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Clock offsets of remote workers: the true offset is within the error bound for any network delay."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

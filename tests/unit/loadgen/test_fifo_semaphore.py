@@ -1,7 +1,5 @@
 """The FIFO semaphore on which requests wait for a connection."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """An HTTP response is parsed correctly however the network fragments it."""
 
-from __future__ import annotations
-
 import select
 import socket
 import time

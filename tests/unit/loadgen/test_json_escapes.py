@@ -1,7 +1,5 @@
 """`expect_body` finds its text however the server escapes it."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

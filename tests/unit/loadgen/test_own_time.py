@@ -1,7 +1,5 @@
 """Which pauses of a load generator count as a suspension."""
 
-from __future__ import annotations
-
 import pytest
 
 from labkit.loadgen.generator.own_time import OwnTimes, SuspensionDetector

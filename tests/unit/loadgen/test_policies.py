@@ -1,7 +1,5 @@
 """Each routing policy picks existing nodes in its documented proportions, also from concurrent threads."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor

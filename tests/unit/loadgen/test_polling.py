@@ -1,7 +1,5 @@
 """An exact wait lasts until its deadline. benchmarks/speed measures how late it wakes."""
 
-from __future__ import annotations
-
 import os
 import time
 

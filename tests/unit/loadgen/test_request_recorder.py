@@ -1,7 +1,5 @@
 """The request recorder loses nothing between its buffer and the Parquet file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

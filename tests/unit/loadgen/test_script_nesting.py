@@ -1,7 +1,5 @@
 """Deeply nested scripts run, or are refused with the limit."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Scripts as the `workload` parameter: problems are reported before anything starts."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Parsing of pgbench scripts, and the error message for each kind of mistake."""
 
-from __future__ import annotations
-
 import pytest
 
 from labkit.errors import BadInput

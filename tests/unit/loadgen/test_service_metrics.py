@@ -1,7 +1,5 @@
 """The service's histograms, compared with those of prometheus_client."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry, Histogram, generate_latest

@@ -1,7 +1,5 @@
 """Parsing responses without libpq: only a complete, plain result is accepted, and its values are exact."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from random import Random

@@ -1,7 +1,5 @@
 """Requirements that every declared read workload must meet."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The log of the built-in failover's watcher is parsed back into failover phases."""
 
-from __future__ import annotations
-
 from labkit.managers.builtin import watcher_log
 from labkit.managers.managed_cluster import FailoverLogEntry
 

@@ -1,7 +1,5 @@
 """Faults of managed clusters: their text form, and which managers support them."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import pytest

@@ -1,7 +1,5 @@
 """Looking up managers by name, and the stored record of a managed cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """HTTP requests to Patroni and etcd, which may exit or be paused while they respond."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Patroni's configuration, log parsing and health check. The logs are from Patroni 4.1.5 with PostgreSQL 18.6."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

@@ -1,7 +1,5 @@
 """Parsing the pg_auto_failover monitor's log. The lines are from real clusters, minus the other nodes' reports."""
 
-from __future__ import annotations
-
 from labkit.managers.pg_auto_failover import cluster
 
 WHOLE_NODE_KILLED = """\

@@ -1,7 +1,5 @@
 """Parsing of repmgr's logs and of the output of `repmgr cluster show`."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Only the user who starts labkit can set commands and the `through` address, and their secrets never leak."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import signal

@@ -1,7 +1,5 @@
 """The choice between a container's cgroup files and the stats API, on a simulated cgroup v2."""
 
-from __future__ import annotations
-
 import dataclasses
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Disk counters and logs of Docker engines on cgroup v2, on LVM, or with a clock of their own."""
 
-from __future__ import annotations
-
 import datetime as dt
 import platform
 import time

@@ -1,7 +1,5 @@
 """docs/api.md renders docstrings as Markdown, and its examples match the signatures."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import operator

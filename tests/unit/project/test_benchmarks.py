@@ -1,7 +1,5 @@
 """Benchmark scripts, without a server: passwords stay off command lines, and the docs match the scripts."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

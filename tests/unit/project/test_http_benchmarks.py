@@ -1,7 +1,5 @@
 """The HTTP benchmarks, without a load: parsing the output of other load generators, and comparing them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """labkit has no side effects on the calling program: its script runs once, and its modules are not replaced."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Makefile in moved and copied clones. The environments are real, but stubs stand in for labkit and uv."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Every link in and into the manual resolves, and its lists of pages, commands, presets and names are complete."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every published result has a command that reproduces it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

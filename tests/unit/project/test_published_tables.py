@@ -1,7 +1,5 @@
 """The figures in docs/results.md and the README match the measurements in data/reference."""
 
-from __future__ import annotations
-
 import re
 
 import pandas as pd

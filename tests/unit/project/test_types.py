@@ -1,7 +1,5 @@
 """Example user programs pass both type checkers in strict mode, and the labs pass pyright."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

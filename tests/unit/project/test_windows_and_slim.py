@@ -1,7 +1,5 @@
 """Runs can be analysed where experiments cannot run: on simulated Windows, and with the slim distribution."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A trial's write log is summarized as the time spans in which each node acknowledged rows."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 

@@ -1,7 +1,5 @@
 """The write audit finds every injected defect, and gives no verdict on insufficient evidence."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Corrupt, truncated or missing run files are reported, and never give a confident verdict."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

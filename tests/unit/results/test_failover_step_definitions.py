@@ -1,7 +1,5 @@
 """Failover steps: their order, their descriptions, and findings that are requested too early."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from pathlib import Path

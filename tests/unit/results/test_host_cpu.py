@@ -1,7 +1,5 @@
 """Attribution of the host's CPU time: the shares add up, and a threshold marks a block as disturbed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

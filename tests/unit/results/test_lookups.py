@@ -1,7 +1,5 @@
 """Lookups whose values are sampled before the load starts: which scripts qualify, and which requests are sent."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 

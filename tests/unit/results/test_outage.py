@@ -1,7 +1,5 @@
 """The write outage as seen by writers that find the primary themselves."""
 
-from __future__ import annotations
-
 import pandas as pd
 import pytest
 

@@ -1,7 +1,5 @@
 """The Run API works for every experiment, for runs of earlier releases, and for crashed runs."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Run ids stay text under papermill's -p and in YAML."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 

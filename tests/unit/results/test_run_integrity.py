@@ -1,7 +1,5 @@
 """Files that run.json does not list, or lists with another digest, are reported and yield no figure or verdict."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Bundled sample runs: their presets, and which files of a run are kept."""
 
-from __future__ import annotations
-
 import gzip
 import re
 import sys

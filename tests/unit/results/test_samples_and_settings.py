@@ -1,7 +1,5 @@
 """A sample run is marked as one wherever it is shown, and a recorded run shows the settings that it ran with."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

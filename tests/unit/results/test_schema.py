@@ -1,7 +1,5 @@
 """Run records round-trip, and the error for a damaged file names the invalid field."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

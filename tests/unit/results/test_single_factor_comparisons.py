@@ -1,7 +1,5 @@
 """Every reported comparison varies exactly one factor, or warns that it is confounded."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from pathlib import Path

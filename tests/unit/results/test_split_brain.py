@@ -1,7 +1,5 @@
 """Split-brain detection: reported if and only if no single change of primary explains the write log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

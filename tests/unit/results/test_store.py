@@ -1,7 +1,5 @@
 """Run directories: lookup, reading and writing parts, and errors for damaged runs."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import resource

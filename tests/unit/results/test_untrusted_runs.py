@@ -1,7 +1,5 @@
 """Reading an untrusted run harms neither the reader's files nor the terminal."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Parsing and validation of $LABKIT_ATTACH, which lists the connection strings of existing servers."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import re

@@ -1,7 +1,5 @@
 """A node for an attached server, which labkit queries over SQL but never controls or reconfigures."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -7,8 +7,6 @@ The database user needs the role pg_monitor to see lag and connection states. To
 pg_checkpoint and the privilege to create tables on the primary.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The container behind an API's address, in any Compose project or in none."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple

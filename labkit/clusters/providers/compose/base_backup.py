@@ -3,8 +3,6 @@
 Each step is a shell script in a sidecar container. The scripts run as root, and need only busybox.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Mapping, Sequence

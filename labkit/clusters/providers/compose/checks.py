@@ -1,7 +1,5 @@
 """`stack.check()`: the traits of a stack that would stop a failover, a loss experiment or an undo."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Control of a Compose project's containers: those of the nodes, and the others, such as the backend."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Access to the data directory of a Compose project's server, running or not, for `configure` and `failover`."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import posixpath

@@ -1,7 +1,5 @@
 """`labkit.compose`: choose the cluster, the login and the database of a running Compose project."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections import Counter

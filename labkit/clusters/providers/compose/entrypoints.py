@@ -3,8 +3,6 @@
 The scripts are read, never run. A command counts unless a condition shows that it runs only on the first start.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """The evidence of a failover: the statements that it ran, and the promoted server's log lines."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The logins, secrets and database names that a project's configuration mentions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Compose projects in which an HA manager, such as Patroni, chooses the primary and configures replication."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Literal

@@ -1,7 +1,5 @@
 """A node that runs in a container of the user's Compose project."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Hashable
 from typing import Any

@@ -1,7 +1,5 @@
 """The operations that change a node of a Compose project: configure, promote and repoint."""
 
-from __future__ import annotations
-
 import contextlib
 import warnings
 from collections.abc import Mapping

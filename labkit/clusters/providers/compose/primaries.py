@@ -1,7 +1,5 @@
 """Warnings about an old primary in a Compose project: `docker compose up -d` starts it again after a failover."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 

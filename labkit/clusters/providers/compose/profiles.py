@@ -1,7 +1,5 @@
 """The profiles that `docker compose` needs in order to load a running project. No label records them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any

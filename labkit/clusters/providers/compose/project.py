@@ -1,7 +1,5 @@
 """The containers of a stack, found by Compose's labels or by their names, and what their configuration says."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """Matching of a folder or Compose file to the projects' labels, which hold the paths of the host, in its notation."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import posixpath

@@ -3,8 +3,6 @@
 The files are named after the cluster's system identifier, so a project with new data does not inherit them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import json

@@ -1,7 +1,5 @@
 """Replication settings on the servers of a Compose project, whose names, slots and logins the user has chosen."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import Counter

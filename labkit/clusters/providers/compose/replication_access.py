@@ -1,7 +1,5 @@
 """Whether a replica may open a replication connection to another node, and the pg_hba.conf lines that allow it."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Mapping, Sequence

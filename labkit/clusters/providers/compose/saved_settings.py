@@ -1,7 +1,5 @@
 """Saves the replication settings and CPU limits of a Compose project, and restores them, also in another process."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Sequence

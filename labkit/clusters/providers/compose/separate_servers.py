@@ -3,8 +3,6 @@
 Such a server may be an unrelated database, a Citus worker, a logical subscriber, or a replica that ran initdb.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterator, Mapping
 

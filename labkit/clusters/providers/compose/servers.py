@@ -1,7 +1,5 @@
 """Recognition of the PostgreSQL servers among a project's containers, by their processes and data directories."""
 
-from __future__ import annotations
-
 import contextlib
 import posixpath
 import re

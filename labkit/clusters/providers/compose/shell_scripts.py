@@ -24,8 +24,6 @@ The limits:
 This is not meant to grow into a complete Bash: labkit declines a restart that it cannot judge.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A shell's variables, and how they split and merge where a script branches. `shell_scripts` describes the model."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Parsing of shell code with tree-sitter-bash, and workarounds for that grammar's faults."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The shell's parameter expansion and `test`, for values that may be partly unknown."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """The shell's word expansion: quotes, parameters, command substitutions and here-documents. Globs stay as they are."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 

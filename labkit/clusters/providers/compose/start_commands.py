@@ -1,7 +1,5 @@
 """The command lines of the programs in a start script: their options and operands, and the commands that they wrap."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

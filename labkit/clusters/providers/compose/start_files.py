@@ -1,7 +1,5 @@
 """The files that a start script would see: those in the container now, and the script's own possible changes."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from fnmatch import fnmatchcase

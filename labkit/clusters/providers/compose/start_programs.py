@@ -16,8 +16,6 @@ The limits:
 - A utility without a handler might start the server, so an exit after it does not count as certain.
 """
 
-from __future__ import annotations
-
 import enum
 import posixpath
 from collections.abc import Callable, Mapping, Sequence

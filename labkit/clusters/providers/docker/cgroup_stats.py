@@ -4,8 +4,6 @@ A request to the stats API passes through dockerd, containerd and a shim, which 
 Reading only the needed ones takes a small fraction of that CPU time. The readings have the format of the API.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

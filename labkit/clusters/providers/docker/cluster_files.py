@@ -3,8 +3,6 @@
 Cluster names are global to the engine, so the password file also shows which data folder a cluster belongs to.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterable
 from pathlib import Path

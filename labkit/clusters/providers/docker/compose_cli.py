@@ -1,7 +1,5 @@
 """A wrapper for the Docker Compose command, which is needed because the Engine API cannot read docker-compose.yaml."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Mapping, Sequence

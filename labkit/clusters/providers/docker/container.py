@@ -1,7 +1,5 @@
 """Control of servers in Docker containers: starting, stopping, killing, pausing, partitioning and measuring them."""
 
-from __future__ import annotations
-
 import datetime as dt
 import functools
 import platform

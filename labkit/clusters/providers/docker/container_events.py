@@ -4,8 +4,6 @@ Inspecting a container afterwards is not enough, because a restart resets its ex
 engine's history: it has only 256 events, and each health check adds three.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """Checks of containers' CPU and memory limits: that the Docker host allows them, and that the engine applied them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

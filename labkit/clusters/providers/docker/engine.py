@@ -3,8 +3,6 @@
 `Engine` only ever inspects or changes containers, volumes and networks that have one of labkit's labels.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

@@ -4,8 +4,6 @@ The Engine API reports neither the load average nor idle time. But /proc/loadavg
 any container can read them. A sidecar does so, because a process in a node would be killed or frozen with the node.
 """
 
-from __future__ import annotations
-
 from labkit.clusters.capabilities import CpuTimes, KernelLoad
 from labkit.clusters.providers.docker.engine import Engine
 from labkit.clusters.providers.docker.shell_sidecar import ShellSidecar

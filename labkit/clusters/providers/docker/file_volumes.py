@@ -4,8 +4,6 @@ Compose implements configs and secrets as bind mounts, and the engine resolves t
 exist there, and Docker Desktop rewrites paths depending on the client. A copy through the API needs no host path.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import posixpath

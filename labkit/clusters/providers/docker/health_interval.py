@@ -4,8 +4,6 @@ Docker starts a check with runc inside the container's cgroup. That alone costs 
 quota, whatever the command is, so a check can only be made rare, not cheap.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 

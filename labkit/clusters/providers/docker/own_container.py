@@ -4,8 +4,6 @@ Several processes, such as notebook kernels, may share the container. Each holds
 that it uses, and the last one to release that lock disconnects the container.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ipaddress

@@ -7,8 +7,6 @@ If labkit itself runs in a container, it joins the cluster's network, and create
 data/docker/<cluster>/compose.json, which mounts copies of the configs and secrets.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The containers behind the ports of the host's loopback interface, as labkit's own container reaches them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple, Self
 

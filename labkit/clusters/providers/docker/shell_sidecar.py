@@ -1,7 +1,5 @@
 """A sidecar container without privileges, whose shell script responds to each line of its input."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Parsing of Docker's container statistics, and a background reader of each container's statistics stream."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -1,7 +1,5 @@
 """The choice of the cheapest source for a container's statistics: the kernel's files, a request, or the stream."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

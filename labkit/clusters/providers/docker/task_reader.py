@@ -4,8 +4,6 @@ A process belongs to the container whose ID is in its cgroup's path. Nothing run
 need no shell, and may restart. If labkit cannot see their processes, a sidecar in the host's PID namespace reads /proc.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

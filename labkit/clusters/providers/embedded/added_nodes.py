@@ -1,7 +1,5 @@
 """Adding a node to an embedded cluster, starting its standalone nodes again, and folders that its servers share."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Template clusters for repeated trials: one cluster is created and stopped, and each trial gets a clone of it."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Mapping

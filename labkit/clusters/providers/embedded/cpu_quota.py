@@ -1,7 +1,5 @@
 """CPU quotas of embedded servers. Each is enforced by a `cpu_throttle` process, which ends when this process does."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

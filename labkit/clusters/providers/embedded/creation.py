@@ -4,8 +4,6 @@ A new cluster has no clients yet, so its replicas are plain file copies of the s
 later come from pg_basebackup.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -4,8 +4,6 @@ PostgreSQL restarts a WAL receiver with a new primary_conninfo only when replay 
 old connection while it is frozen, or while its replay is paused, delayed or in a recovery conflict.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ Their folder is named after a hash of the path at which the cluster was created.
 path leads to. Any other cluster only reads them, because it cannot know whether it was renamed or is one of two copies.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

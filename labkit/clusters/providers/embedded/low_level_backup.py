@@ -4,8 +4,6 @@ It follows "Making a Base Backup Using the Low Level API" in PostgreSQL's manual
 copied last. Replaying it repairs the files that changed while they were being copied.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`Node.start` with a signal file or settings, and the start of a node that the user has built by hand."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -4,8 +4,6 @@ Replicas normally connect straight to their primary. The first delay or partitio
 TCP relays (clusters/relays/). The next `up`, or the `reset` of a temporary cluster, undoes that.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 from collections.abc import Collection, Iterator, Mapping, Sequence

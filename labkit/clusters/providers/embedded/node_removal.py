@@ -1,7 +1,5 @@
 """Removing a node from an embedded cluster, with its replication slots and its place in synchronous_standby_names."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """`Node.run`: runs one of PostgreSQL's programs as the servers' user, with no password on its command line."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import numbers

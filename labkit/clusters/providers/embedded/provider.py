@@ -4,8 +4,6 @@ The state on disk (state.py) records which nodes should exist; the process table
 outlive the process that started them, and any other process can find them again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import shutil

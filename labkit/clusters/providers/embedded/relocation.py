@@ -4,8 +4,6 @@ A copy has the original's passwords, system identifier, ports and pid files. Unt
 of its ports would reach the original. So no `Cluster` object is handed out before `relocate_if_moved` has returned.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -11,8 +11,6 @@ On macOS, psutil gives an unprivileged user only a process's CPU time and reside
 needs root, and `io_counters` does not exist. So memory is an estimate, and the sampler takes I/O from pg_stat_io.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

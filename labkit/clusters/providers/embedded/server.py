@@ -1,7 +1,5 @@
 """Control of one embedded server: starting, stopping, killing, pausing and measuring it."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import re

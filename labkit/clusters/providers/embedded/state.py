@@ -1,7 +1,5 @@
 """The state of an embedded cluster on disk: cluster.json and passwords.json."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

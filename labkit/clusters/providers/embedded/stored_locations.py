@@ -1,7 +1,5 @@
 """The paths and ports that a cluster's own files store, and their replacement after the cluster was moved or copied."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The TaskReader of embedded servers."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Mapping

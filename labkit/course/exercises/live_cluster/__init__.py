@@ -4,8 +4,6 @@ Each one breaks or reconfigures a new cluster, and then checks the student's rep
 `exercise` has the shared class and helpers, and `psql_console` runs the student's SQL from a notebook.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from labkit.course.exercises.live_cluster import broken_replicas, connection_strings, promotion, synchronous_commit

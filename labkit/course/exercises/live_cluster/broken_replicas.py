@@ -1,7 +1,5 @@
 """Exercises on broken replicas: one has paused WAL replay, and one has lost its replication slot."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 

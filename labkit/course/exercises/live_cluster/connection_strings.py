@@ -1,7 +1,5 @@
 """Exercises on finding the primary after a failover, and on libpq connection strings with several hosts."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """The `LiveClusterExercise` class, the files that track its state, and helpers for setup and checks."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import secrets

@@ -1,7 +1,5 @@
 """Exercises on promotion: choosing the right replica, and repairing one whose promotion would crash."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 The servers stop when this process ends, even if it is killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Exercises on synchronous replication: quorum commit, `remote_apply`, and commits that hang after a promotion."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ The student either enters a prediction as a parameter before the run, or works o
 has the shared classes and checks; every other module defines the exercises of one topic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

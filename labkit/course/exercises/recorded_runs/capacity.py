@@ -1,7 +1,5 @@
 """Exercises on capacity: the highest sustainable request rate, the throughput plateau and Little's law."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

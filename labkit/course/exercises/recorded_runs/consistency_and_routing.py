@@ -1,7 +1,5 @@
 """Exercises on read anomalies, latency and pool size in an HTTP service, and routing during replica failures."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import pandas as pd

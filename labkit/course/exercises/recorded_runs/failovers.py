@@ -1,7 +1,5 @@
 """Exercises on recorded failovers: outage duration, lost rows and the cost of synchronous replication."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

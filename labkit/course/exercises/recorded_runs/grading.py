@@ -1,7 +1,5 @@
 """The `RecordedRunExercise` class, and checks that grade a number, a choice or a prediction against a recorded run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Exercises in which students design their own runs: custom SQL scripts, repeated runs and A/B comparisons."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Sequence

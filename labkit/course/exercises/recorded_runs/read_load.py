@@ -1,7 +1,5 @@
 """Exercises on read scaling, CPU budgets and the interpretation of load test results."""
 
-from __future__ import annotations
-
 import pandas as pd
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS

@@ -1,7 +1,5 @@
 """The exercise widget. It passes each click to the controller in a new thread, so the notebook stays responsive."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The controller of the exercise card, a lesson's exercise UI. It handles clicks and builds the view model."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Runs the short experiment that an exercise needs, in a child process that exits when its parent does."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """`labkit.exercises()`: a lesson's exercises, or the progress through all of them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from markupsafe import Markup

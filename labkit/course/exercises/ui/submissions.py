@@ -5,8 +5,6 @@ appended in a single write, so concurrent processes do not overwrite each other.
 others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

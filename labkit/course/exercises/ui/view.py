@@ -1,7 +1,5 @@
 """The view model of the exercise card, a lesson's exercise widget. card.js renders it and has no exercise logic."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Workspaces for notebook exercises. Each holds the temporary cluster or recorded run that one exercise uses."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """`labkit.playground()`, which opens a widget in a notebook, a web page in a script, and nothing in a batch run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from labkit._internal import interrupts, missing_packages, progress

@@ -5,8 +5,6 @@ A separate process renders each page, so that the playground's own process stays
     python -m labkit.course.playground.ui.lesson_pages NOTEBOOK
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The lifetime of one playground, shared by the web page and the widget: start-up, frame feeds and idle timeout."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import threading

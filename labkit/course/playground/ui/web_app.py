@@ -1,7 +1,5 @@
 """The playground's HTTP routes: the page, frames as server-sent events, clicks and lesson pages."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

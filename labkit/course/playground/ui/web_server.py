@@ -4,8 +4,6 @@ The server stops on a signal, or once no page is open any more. It admits only r
 loopback Host header.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ Messages travel through the kernel, so the widget works wherever the notebook do
 offline.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

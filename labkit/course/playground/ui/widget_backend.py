@@ -5,8 +5,6 @@ options and then the widget's messages, one line of JSON each; standard output c
 playground stops when standard input closes, so it ends even if the kernel is killed. No port is opened for the page.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

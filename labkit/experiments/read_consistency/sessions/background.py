@@ -1,7 +1,5 @@
 """Starts simulated user sessions as a background load, which the caller can reroute to a new primary."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Iterator, Sequence

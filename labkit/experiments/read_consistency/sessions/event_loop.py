@@ -1,7 +1,5 @@
 """Runs all clients of the read-consistency load in one asyncio event loop, in a worker process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

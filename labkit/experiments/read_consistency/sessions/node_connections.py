@@ -1,7 +1,5 @@
 """The sessions' view of the cluster (primary, reachable replicas, replay LSNs), and their asyncpg connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -14,8 +14,6 @@ send such a token, so the application queries it and stores it (in a cookie, a h
   therefore have replayed beyond this LSN, not just up to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Runs the user's pgbench-style scripts along with each read and write of the read-consistency load, on asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import time

@@ -5,8 +5,6 @@ a shared register that depends on another session's write, and reads shared regi
 shared registers on one node in one snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

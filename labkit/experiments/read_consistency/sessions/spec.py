@@ -1,7 +1,5 @@
 """The specification of the read-consistency load: picklable data that is sent to the worker process."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finds a backend's parameters by trying requests. Only the registration, the login and the search receive a POST."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The parameters that describe a backend, and the requests that they define."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Finds a project's backend and the paths of its routes. Registers no user."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Lists the ports that may be the backend's: the project's, and those of the primary's clients. Sends no request."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

@@ -1,7 +1,5 @@
 """Finds the login, and the credentials with which the backend serves get-user."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from typing import Any

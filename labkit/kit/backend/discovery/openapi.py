@@ -1,7 +1,5 @@
 """Reads the homework's four routes from the OpenAPI document that a backend serves. Its hosts are ignored."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

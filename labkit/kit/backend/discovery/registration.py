@@ -1,7 +1,5 @@
 """Finds a registration that the backend accepts, and the key that identifies its row."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

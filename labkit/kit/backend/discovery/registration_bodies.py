@@ -1,7 +1,5 @@
 """Lists the values of `register_json` to try, from the OpenAPI document, the course's fields and the table."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Sequence

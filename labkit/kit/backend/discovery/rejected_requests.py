@@ -1,7 +1,5 @@
 """Sends a trial request, and explains one that the backend rejects."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import threading

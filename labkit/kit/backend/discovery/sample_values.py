@@ -1,7 +1,5 @@
 """Makes the values of a request's fields from their OpenAPI schemas."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from typing import Any

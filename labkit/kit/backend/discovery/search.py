@@ -1,7 +1,5 @@
 """Finds the method, the path, the query and the body of search-users."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

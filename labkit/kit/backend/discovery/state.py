@@ -1,7 +1,5 @@
 """The state that the steps of the discovery share."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any

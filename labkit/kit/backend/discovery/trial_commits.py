@@ -3,8 +3,6 @@
 The primary's settings cannot show that, because a session may set its own synchronous_commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import wait
 

@@ -1,7 +1,5 @@
 """Checks that get-user's response has the requested user, because some backends report errors with status 200."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

@@ -1,7 +1,5 @@
 """Finds a backend's table of users in the catalog, and writes the query that samples it."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from labkit.clusters.sql import Connection

@@ -4,8 +4,6 @@ The sidecar reads one line of JSON and serves health checks. When its standard i
 exits, it stops the balancer.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -8,8 +8,6 @@ Every other case returns 503. A balancer therefore uses the same checks with and
 continuously over its own connection, and a check uses the latest result if that is at most one second old.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.server
 import socket

@@ -1,7 +1,5 @@
 """Starts, inspects and stops a load balancer."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 from collections.abc import Callable, Mapping, Sequence

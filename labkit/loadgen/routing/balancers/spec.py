@@ -1,7 +1,5 @@
 """The types that declare a load balancer and the inputs for its configuration files. Imports no database driver."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import tempfile

@@ -5,8 +5,6 @@ The directory is next to the servers' directories, so that `labkit down` finds l
 killed too, the leftover processes and files are removed when the balancer is next started.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """The scripts that need no file: pgbench's built-in scripts, and labkit's example table and queries."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from labkit._internal.names import BuiltInScript

@@ -1,7 +1,5 @@
 """Compiles pgbench expressions into Python functions of the variables, with constant folding."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from random import Random

@@ -4,8 +4,6 @@ Precedence follows PostgreSQL's src/bin/pgbench/exprparse.y, from lowest to high
 which do not chain; bitwise operators; + and -; * / %; unary signs.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from dataclasses import dataclass

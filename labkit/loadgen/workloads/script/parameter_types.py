@@ -4,8 +4,6 @@ Plain `pgbench -f` inlines a value as a literal, so the server reads `9` as an i
 gives each parameter the type of that literal, so that the server chooses the same operators and functions.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence

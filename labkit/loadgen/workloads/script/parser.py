@@ -5,8 +5,6 @@ null` after a statement, `-- values NAME from SELECT …`, and `-- writes`. pgbe
 script runs in both tools.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import re

@@ -3,8 +3,6 @@
 PostgreSQL's pgbench documentation defines them; tests compare them with the output of a real pgbench.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from random import Random

@@ -1,7 +1,5 @@
 """Loads a workload's files: a weighted mix of pgbench scripts (`a.sql@3,b.sql@1`), or a setup file."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import re

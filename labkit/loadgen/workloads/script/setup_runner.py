@@ -3,8 +3,6 @@
 On labkit's own servers, a setup replaces the objects that an earlier setup created.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Splits the SQL in a script into statements, and replaces its variables with parameters."""
 
-from __future__ import annotations
-
 import bisect
 import re
 from abc import ABC, abstractmethod

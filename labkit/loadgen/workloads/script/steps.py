@@ -1,7 +1,5 @@
 """The parsed form of a pgbench script: a sequence of steps, such as SQL statements, \\set and \\sleep."""
 
-from __future__ import annotations
-
 import bisect
 import re
 from collections.abc import Mapping

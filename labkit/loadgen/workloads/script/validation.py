@@ -5,8 +5,6 @@ server decides what counts as a write; labkit does not guess from the text. A `-
 writing even if no server reports a write.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import re

@@ -4,8 +4,6 @@ A value is NULL (None), a boolean, a 64-bit integer, a double, or a string from 
 PostgreSQL's src/bin/pgbench/pgbench.c, and tests compare them with a real pgbench.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import re

@@ -1,7 +1,5 @@
 """The workload that runs a weighted mix of pgbench scripts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, ClassVar

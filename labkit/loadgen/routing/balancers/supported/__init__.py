@@ -1,7 +1,5 @@
 """The supported balancers. Each module here declares one as `BALANCER`, and must not import psycopg."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 

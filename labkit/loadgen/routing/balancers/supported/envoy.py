@@ -1,7 +1,5 @@
 """Envoy as a TCP proxy, as it is used in Kubernetes sidecars. It detects each node's role by HTTP health checks."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Iterator

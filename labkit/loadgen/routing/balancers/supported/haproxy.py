@@ -1,7 +1,5 @@
 """HAProxy as a TCP proxy. It detects each node's role by HTTP health checks, and so follows a failover."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Iterator
 

@@ -5,8 +5,6 @@ labkit's servers share an address and differ in port. So labkit runs one PgBounc
 production. All listen on the same port, and the kernel assigns each new connection to one of them (`so_reuseport`).
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Iterator

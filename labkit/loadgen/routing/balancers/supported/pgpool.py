@@ -1,7 +1,5 @@
 """Pgpool-II, which parses statements and sends read-only ones to a replica. It detects the nodes' roles by SQL."""
 
-from __future__ import annotations
-
 import signal
 from collections import Counter
 from collections.abc import Iterator
