@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
 
-from labkit._internal import exit_hooks, orphaned_kernel, progress
+from labkit._internal import exit_hooks, notebook_context, orphaned_kernel
 
 
 class Terminated(KeyboardInterrupt):
@@ -240,7 +240,7 @@ def _raise_or_exit() -> None:
         _exit_by_sigterm()
     elif not _state.raised:
         _state.raised = True
-        if (shell := progress.get_kernel_shell()) and (loop := getattr(shell.kernel, "io_loop", None)):
+        if (shell := notebook_context.get_kernel_shell()) and (loop := getattr(shell.kernel, "io_loop", None)):
             loop.add_callback(_end_open_blocks)  # runs once the current cell has ended
         raise Terminated
 

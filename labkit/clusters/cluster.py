@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from labkit._internal import interrupts
 from labkit._internal.lsn import format_lsn, parse_lsn
+from labkit._internal.notices import log, log_notice
 from labkit._internal.operation_fields import OperationFields
-from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters import cpu_limits, sql

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Literal
 
 from labkit._internal import files, interrupts, paths
-from labkit._internal.progress import print_notice, print_to_stderr
+from labkit._internal.notices import print_notice, print_to_stderr
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import providers
 from labkit.clusters.providers import provider_metadata

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from labkit._internal import paths
-from labkit._internal.progress import log_notice
+from labkit._internal.notices import log_notice
 from labkit.errors import BadInput
 from labkit.kit.parameters.base import Parameters, param, read_yaml
 

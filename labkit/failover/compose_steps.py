@@ -8,7 +8,7 @@ from typing import override
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal import files
-from labkit._internal.progress import log
+from labkit._internal.notices import log
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names

@@ -11,8 +11,8 @@ from typing import Any
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
+from labkit._internal.notices import log, log_notice
 from labkit._internal.number_formatting import format_quantity, join_with_and
-from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster

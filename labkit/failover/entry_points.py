@@ -4,8 +4,8 @@ import contextlib
 from collections.abc import Callable
 from dataclasses import replace
 
+from labkit._internal.notices import log
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster

@@ -8,7 +8,7 @@ import contextlib
 import time
 from collections.abc import Iterator, Mapping, Sequence
 
-from labkit._internal.progress import log, log_notice
+from labkit._internal.notices import log, log_notice
 from labkit._internal.remedies import Remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster

@@ -2,8 +2,8 @@
 
 import contextlib
 
+from labkit._internal.notices import log_notice
 from labkit._internal.number_formatting import join_with_and
-from labkit._internal.progress import log_notice
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError

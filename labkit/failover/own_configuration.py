@@ -4,7 +4,7 @@ import contextlib
 import re
 from collections.abc import Mapping
 
-from labkit._internal.progress import print_notice, print_to_stderr
+from labkit._internal.notices import print_notice, print_to_stderr
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError

@@ -11,7 +11,7 @@ from pathlib import Path
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal import sync_replication_setting
-from labkit._internal.progress import print_to_stderr
+from labkit._internal.notices import print_to_stderr
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql

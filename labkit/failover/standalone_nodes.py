@@ -5,7 +5,7 @@ import contextlib
 import psycopg
 
 from labkit._internal import paths
-from labkit._internal.progress import log_notice
+from labkit._internal.notices import log_notice
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import added_nodes, state

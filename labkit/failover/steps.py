@@ -17,7 +17,7 @@ from typing import NoReturn
 
 import psycopg
 
-from labkit._internal import progress
+from labkit._internal import notices
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql
@@ -265,7 +265,7 @@ class FailoverSteps:
                 )
             killed_any = any(self._apply_to_nodes_or_refuse(suspects, fencing.kill_server))
             for node, reason in reasons.items():
-                progress.log.warning("%s is fenced too, as it could become a second primary: %s", node.name, reason)
+                notices.log.warning("%s is fenced too, as it could become a second primary: %s", node.name, reason)
             self._apply_to_nodes_or_refuse(replicas, fencing.cancel_promotion)
             if self._promoted is None and (killed_any or self._old_primary.has_restarted()):
                 details |= _describe_loss(self._recheck_decision())
@@ -433,7 +433,7 @@ class FailoverSteps:
         for warning in filter(
             None, (outcome.loss_message, *outcome.warnings, *self.left_behind.values(), self.weakened)
         ):
-            progress.log.warning("%s", warning)
+            notices.log.warning("%s", warning)
         if not self.policy.old_returns:  # every switchover warns by itself, including that of an HA manager
             self.warn_about_logical_replication()
 

@@ -18,9 +18,10 @@ from typing import Unpack
 import numpy as np
 
 from labkit._internal import interrupts, names
+from labkit._internal.notices import print_notice
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.operation_fields import OperationFields
-from labkit._internal.progress import Progress, print_notice
+from labkit._internal.progress import Progress
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import operation_events
 from labkit.clusters.cluster import Cluster

@@ -13,7 +13,7 @@ import socket
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.clusters.system import containerization
 from labkit.errors import ClusterError
 from labkit.loadgen.http_api.origin import Route

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import psycopg
 
+from labkit._internal.notices import log
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import log
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node

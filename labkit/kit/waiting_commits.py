@@ -7,7 +7,7 @@ import contextlib
 import time
 from collections.abc import Iterator
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.replication import stall_diagnosis

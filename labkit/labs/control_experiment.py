@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.errors import LabkitError
 from labkit.kit.measuring import notebook_runs
 from labkit.kit.row_audit import RowAudit

@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Sequence
 from typing import Any
 
-from labkit._internal import progress
+from labkit._internal import notebook_context, notices
 from labkit._internal.number_formatting import join_with_and
 from labkit.clusters.cluster import Cluster
 from labkit.errors import ClusterError
@@ -19,8 +19,8 @@ def remember(stack: Cluster, dropped: Sequence[Index]) -> None:
     if not dropped:
         return
     _DROPPED[stack.name] = stack, list(dropped)
-    progress.print_notice(_describe(dropped, "Should the lab stop before create_index"))
-    if shell := progress.get_kernel_shell():
+    notices.print_notice(_describe(dropped, "Should the lab stop before create_index"))
+    if shell := notebook_context.get_kernel_shell():
         shell.events.register("post_run_cell", _remind_after_error)
 
 
@@ -37,7 +37,7 @@ def _remind_after_error(result: Any) -> None:
             connection.execute("SET lock_timeout = '1s'")
             present = {index.name for index in list_indexes(connection)}
         if missing := [index for index in dropped if index.name not in present]:
-            progress.print_notice(_describe(missing, "Unless you go on with the lab"), stderr=True)
+            notices.print_notice(_describe(missing, "Unless you go on with the lab"), stderr=True)
 
 
 def _describe(dropped: Sequence[Index], condition: str) -> str:

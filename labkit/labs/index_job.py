@@ -6,8 +6,8 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal.full_text_frame import FullTextFrame
+from labkit._internal.notices import print_notice
 from labkit._internal.number_formatting import format_count
-from labkit._internal.progress import print_notice
 from labkit.analysis.html_charts.notebook_output import display_outputs
 from labkit.analysis.report.run_summary import had_cpu_interference
 from labkit.clusters.providers.compose.cluster import ComposeCluster

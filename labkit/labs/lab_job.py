@@ -6,7 +6,7 @@ from typing import Any
 
 import pandas as pd
 
-from labkit._internal import progress
+from labkit._internal import notebook_context
 from labkit.analysis.html_charts.cpu_shares import build_cpu_shares_chart
 from labkit.analysis.html_charts.notebook_output import display_outputs
 from labkit.clusters.cluster import Cluster
@@ -156,7 +156,7 @@ class LabJob(BaseJob):
         provider, name = self._key
         if not PROVIDER_DECLARATIONS[provider].owns_servers:
             return
-        if progress.is_interactive_notebook():
+        if notebook_context.is_interactive_notebook():
             keep_until_kernel_ends(provider, name)
         else:
             up_down.down(name, provider=provider, purge=True)

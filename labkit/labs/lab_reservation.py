@@ -10,7 +10,7 @@ from typing import Any
 import psutil
 import psycopg
 
-from labkit._internal import files, progress
+from labkit._internal import files, notebook_context, notices
 from labkit._internal.optional_readings import OptionalReading
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import providers, reservation
@@ -48,7 +48,7 @@ class LabReservation:
         self._owns_servers, self._url = not getattr(p, "project", None), ""
         self._guard_module = example_stack.__name__ if self._is_stack else reservation.__name__
         alternative = "set LABKIT_WAIT_S" + (", or choose another `cluster_name`" if self._owns_servers else "")
-        is_batch_job = self._owns_servers and not progress.is_interactive_notebook()
+        is_batch_job = self._owns_servers and not notebook_context.is_interactive_notebook()
         if (provider, name) in _KERNEL_GUARDS and _has_lost_cluster(provider, name):
             _dismiss_kernel_guard(provider, name)  # or a refusal below would come with the advice to start the lab
         with contextlib.ExitStack() as locks:
@@ -95,7 +95,7 @@ class LabReservation:
             _start_new_kernel_guard(self._provider, self._name, reservation.PURGE_KEPT, self._guard_module)
         except OSError:
             return False
-        progress.print_notice(
+        notices.print_notice(
             f"The example {self._name} stays for your own queries. To delete it and free its port, restart the kernel."
         )
         return True
@@ -133,7 +133,7 @@ class LabReservation:
 
     def print_restart_advice(self) -> None:
         servers = "example stack" if self._is_stack else "cluster"
-        progress.print_to_stderr(f"The lab's last cell has deleted its {servers} {self._name}. {_RESTART_ADVICE}")
+        notices.print_to_stderr(f"The lab's last cell has deleted its {servers} {self._name}. {_RESTART_ADVICE}")
 
 
 class _KernelGuard:
@@ -159,7 +159,7 @@ def keep_until_kernel_ends(provider: ProviderName, name: str) -> None:
         return
     is_reserved, guard = (provider, name) in RESERVATIONS, _KERNEL_GUARDS.get((provider, name))
     if not is_reserved and (guard is None or _has_lost_cluster(provider, name)):
-        progress.print_notice(f"Cluster {name} is left as it is: another job or a command has taken it over.")
+        notices.print_notice(f"Cluster {name} is left as it is: another job or a command has taken it over.")
         return
     try:
         if is_reserved:
@@ -170,9 +170,9 @@ def keep_until_kernel_ends(provider: ProviderName, name: str) -> None:
     except OSError as error:
         _dismiss_kernel_guard(provider, name)
         up_down.down(name, provider=provider, purge=True)
-        progress.print_to_stderr(f"Cluster {name} was deleted now: its later deletion could not be arranged ({error}).")
+        notices.print_to_stderr(f"Cluster {name} was deleted now: its later deletion could not be arranged ({error}).")
     else:
-        progress.print_notice(f"Cluster {name} stays for your own queries, and is deleted when this kernel ends.")
+        notices.print_notice(f"Cluster {name} stays for your own queries, and is deleted when this kernel ends.")
 
 
 def _has_lost_cluster(provider: ProviderName, name: str) -> bool:
@@ -207,7 +207,7 @@ def explain_deleted_cluster(result: Any) -> None:
             finished.print_restart_advice()
         for provider, name in _KERNEL_GUARDS.keys() - RESERVATIONS.keys():
             if _has_lost_cluster(provider, name) and not reservation.read_run_id_marker(provider, name, "claimed"):
-                progress.print_to_stderr(
+                notices.print_to_stderr(
                     f"Another job has taken over the lab's cluster {name}, or `labkit down` has stopped or deleted it. "
                     + _RESTART_ADVICE
                 )
@@ -236,7 +236,7 @@ def _find_project_name(project: str | os.PathLike[str]) -> str:
 def _describe_lab(number: int) -> str:
     """Name this execution for the error of a second one: the lab, its notebook if that is known, and the process."""
     notebooks = [os.environ.get("JPY_SESSION_NAME", "")]
-    if not progress.is_interactive_notebook():
+    if not notebook_context.is_interactive_notebook():
         with OptionalReading():  # papermill starts the kernel, and names the output notebook last
             notebooks = [word for word in psutil.Process(os.getppid()).cmdline() if word.endswith(".ipynb")][-1:]
     return ", ".join(filter(None, [f"lab {number}", *notebooks, f"process {os.getpid()}"]))

@@ -6,7 +6,7 @@ import os
 import sys
 from typing import TYPE_CHECKING, Literal, overload
 
-from labkit._internal import progress
+from labkit._internal import notebook_context
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
 from labkit.kit.notebooks.error_scrolling import scroll_to_error
@@ -55,7 +55,7 @@ def start_lab(number: int, *, revision: int | None = None) -> BaseJob:
         raise BadInput(f"number: there is no lab {number!r}; the labs are 1 to {len(LAB_PARAMETERS)}")
     namespace = sys._getframe(1).f_globals
     FINISHED_WITHOUT_SERVERS.clear()
-    if progress.is_interactive_notebook():
+    if notebook_context.is_interactive_notebook():
         follow_running_lab()
         for callback in (explain_deleted_cluster, scroll_to_error):
             sys.modules["IPython"].get_ipython().events.register("post_run_cell", callback)
@@ -81,6 +81,6 @@ def start_lab(number: int, *, revision: int | None = None) -> BaseJob:
 
 def _show_figures_inline() -> None:
     """Make `plt.show()` reach the notebook although the job has chosen a backend for files, as with MPLBACKEND=Agg."""
-    shell = progress.get_kernel_shell()
+    shell = notebook_context.get_kernel_shell()
     if shell is not None and os.environ.get("MPLBACKEND", "").lower() in _FILE_BACKENDS:
         shell.run_line_magic("matplotlib", "inline")

@@ -3,8 +3,8 @@
 import contextlib
 import math
 
+from labkit._internal.notices import print_notice
 from labkit._internal.number_formatting import MIB, format_quantity
-from labkit._internal.progress import print_notice
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.docker import container_limits
 from labkit.errors import LabkitError

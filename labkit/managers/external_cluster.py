@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Iterator
 
 from labkit._internal import interrupts
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql

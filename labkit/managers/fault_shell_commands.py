@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import IO
 
 from labkit._internal import interrupts
-from labkit._internal.progress import print_notice, print_to_stderr
+from labkit._internal.notices import print_notice, print_to_stderr
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import mask_secrets
 from labkit.clusters.node import Node

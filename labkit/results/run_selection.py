@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from labkit._internal import paths
-from labkit._internal.progress import log
+from labkit._internal.notices import log
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import RunNotFound, RunUnreadable
 from labkit.results import layout, run_labels, run_names, store

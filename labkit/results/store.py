@@ -21,8 +21,8 @@ import numpy as np
 
 from labkit._internal import files, paths
 from labkit._internal.log_values import omit_values_from_error
+from labkit._internal.notices import log
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.errors import RunDamaged, RunError, RunNotFound, RunUnreadable
 from labkit.results import digests, json_files, layout, run_labels, run_names, sanitize

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from unittest import mock
 
-from labkit._internal.progress import log
+from labkit._internal.notices import log
 from labkit.clusters.node import Node
 from labkit.clusters.replication import sync_replication
 from labkit.errors import ClusterError, WaitTimeout

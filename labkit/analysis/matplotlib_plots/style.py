@@ -23,7 +23,7 @@ from matplotlib.rcsetup import cycler
 from matplotlib.text import Text
 from matplotlib.ticker import EngFormatter, Formatter, LogLocator, NullFormatter, StrMethodFormatter
 
-from labkit._internal import names, progress
+from labkit._internal import names, notebook_context
 from labkit._internal.sync_replication_setting import ASYNC, SyncCommitLevel
 from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.errors import BadInput
@@ -223,7 +223,7 @@ def style_context(ax: Axes | None = None, *, ignore_user_style: bool = False) ->
     rc: Any = mpl.rcParams
     defaults: Any = mpl.rcParamsDefault
     with mpl.rc_context():
-        if ignore_user_style or progress.is_executing_report():
+        if ignore_user_style or notebook_context.is_executing_report():
             matplotlib.style.use("default")
         if ax is not None:
             if not same_color(ax.get_facecolor(), rc["axes.facecolor"]):

@@ -17,7 +17,7 @@ from typing import Any
 
 import pandas as pd
 
-from labkit._internal import progress
+from labkit._internal import notebook_context
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.html_charts import Chart
 from labkit.analysis.report import notebook_json
@@ -145,7 +145,7 @@ class CellExecutor:
         results: list[dict[str, Any]] = []
         try:
             with (
-                progress.mark_report_executing(),
+                notebook_context.mark_report_executing(),
                 contextlib.redirect_stdout(printed),
                 pd.option_context("display.max_columns", None),  # Do not fit tables to the terminal.
             ):

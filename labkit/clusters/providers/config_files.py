@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from labkit._internal import paths
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import list_standby_names
 from labkit._internal.text_decoding import read_byte_order_mark

@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Callable, Collection, Sequence
 
 from labkit._internal import interrupts
-from labkit._internal.progress import log
+from labkit._internal.notices import log
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers import config_files, server_exits, startup_checks

@@ -27,8 +27,8 @@ from psycopg import abc, sql
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.types.json import Json, Jsonb
 
+from labkit._internal.notices import log_notice
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import log_notice
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters.queries.date_order import convert_dates_to_iso
 from labkit.clusters.queries.serial_columns import advance_sequences

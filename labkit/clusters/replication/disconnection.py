@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.names import DISCONNECTED_PREFIX
-from labkit._internal.progress import log, log_notice
+from labkit._internal.notices import log, log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess

@@ -6,7 +6,7 @@ import time
 
 import psycopg
 
-from labkit._internal.progress import log
+from labkit._internal.notices import log
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.logs import node_log

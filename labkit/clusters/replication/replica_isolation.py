@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 
 from labkit._internal import interrupts
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.clusters.node import Node
 from labkit.clusters.replication import sync_replication
 from labkit.errors import Declined

@@ -6,8 +6,8 @@ import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from labkit._internal.lsn import parse_lsn
+from labkit._internal.notices import log
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import log
 from labkit._internal.sync_replication_setting import ASYNC, REMOTE_LEVELS, SyncReplicationSetting
 from labkit.clusters import sql
 from labkit.clusters.logs import node_log, server_log

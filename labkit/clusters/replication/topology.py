@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.names import DISCONNECTED_PREFIX
-from labkit._internal.progress import log, log_notice
+from labkit._internal.notices import log, log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import ASYNC, SyncReplicationSetting
 from labkit.clusters import sql

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 
 from labkit._internal.error_text import escape_control_characters
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError

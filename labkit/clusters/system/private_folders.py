@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 
 from labkit._internal import paths
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit._internal.remedies import make_env_variable_remedy
 from labkit.errors import ProviderUnavailable
 

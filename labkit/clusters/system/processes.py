@@ -21,7 +21,7 @@ from typing import IO, Any
 
 import psutil
 
-from labkit._internal import interrupts, open_files, progress
+from labkit._internal import interrupts, notebook_context, open_files
 from labkit._internal.optional_readings import OptionalReading
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.system import procfs, shared_memory
@@ -76,7 +76,7 @@ def launch_detached(
         "start_new_session": True,
     }
     with log.open("ab") as output, interrupts.defer_interrupts():
-        if progress.get_kernel_shell() is not None:
+        if notebook_context.get_kernel_shell() is not None:
             return _launch_orphan(options, output)
         process = subprocess.Popen(**options, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
         _LAUNCHED[process.pid] = process

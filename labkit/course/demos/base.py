@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
 from labkit._internal import exit_hooks, interrupts
-from labkit._internal.progress import is_interactive_notebook
+from labkit._internal.notebook_context import is_interactive_notebook
 from labkit.analysis.html_charts import Chart
 from labkit.errors import LabkitError
 from labkit.kit.measuring import running_demos

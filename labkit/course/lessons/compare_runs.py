@@ -4,8 +4,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from labkit._internal.names import PRIMARY_ONLY
+from labkit._internal.notebook_context import is_interactive_notebook
 from labkit._internal.number_formatting import format_number, format_quantity, format_relative_change
-from labkit._internal.progress import Progress, is_interactive_notebook
+from labkit._internal.progress import Progress
 from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.html_charts import Bar, BarChart, Chart, Tone
 from labkit.analysis.statistics import compare

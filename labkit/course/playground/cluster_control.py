@@ -9,7 +9,7 @@ from typing import Literal
 
 import psutil
 
-from labkit._internal.progress import log
+from labkit._internal.notices import log
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.animation import LeaderLease
 from labkit.clusters.cluster import Cluster

@@ -17,7 +17,7 @@ from typing import Self
 import psycopg
 
 from labkit._internal import interrupts
-from labkit._internal.progress import log
+from labkit._internal.notices import log
 from labkit.analysis.animation import ActionStatus, EventMark, Frame, failure_span
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.course.playground import actions, frame_builder

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from labkit._internal import paths, progress
+from labkit._internal import notebook_context, notices, paths, progress
 from labkit.analysis import run_answers, run_display
 from labkit.analysis.formatting import describe_validity_problems
 from labkit.analysis.frames.host_cpu import was_disturbed_by_programs
@@ -159,7 +159,7 @@ class LessonSession:
     @property
     def live(self) -> bool:
         """Whether a person is running the lesson on live servers. False under papermill, or if `run_id` is set."""
-        return progress.is_interactive_notebook() and not getattr(self.p, "run_id", "")
+        return notebook_context.is_interactive_notebook() and not getattr(self.p, "run_id", "")
 
     def show(self, *objects: object) -> None:
         """Display objects in the cell's output. Use it inside an `if` or a loop, where Jupyter would not show them."""
@@ -169,7 +169,7 @@ class LessonSession:
 
     def guess(self) -> object:
         """Show the three questions, with input fields for guesses if the notebook is interactive."""
-        if not progress.is_interactive_notebook():
+        if not notebook_context.is_interactive_notebook():
             return guesses.QuestionList(self._lesson.questions)
         return guesses.build_guess_widget(self._lesson.questions, self._guesses, self._refresh_answers)
 
@@ -183,7 +183,7 @@ class LessonSession:
         except ProviderUnavailable as error:
             if not self.live or (sample := self._sample_run) is None:
                 raise
-            progress.print_notice(
+            notices.print_notice(
                 f"{error}\n\nSo this lesson continues with a sample run, {sample.id}.", in_hand_in=True
             )
             run = sample
@@ -218,7 +218,7 @@ class LessonSession:
             answer = self._find_answer(question, *subject)
             sample = self._choose_sample_run(subject[0]) if answer.value is None and self._lesson.experiment else None
             answers.append((answer, self._find_answer(question, sample) if sample else None))
-        if not progress.is_interactive_notebook():
+        if not notebook_context.is_interactive_notebook():
             return self._build_guess_results(answers)
         from IPython.display import display
 
@@ -232,7 +232,7 @@ class LessonSession:
         Raises RunError if a run meets the parameter `fail_if`, which in a papermill job is "invalid" unless it is set.
         """
         # Skip the extra sections when the site is built, because `headless.execute_lesson` appends them itself.
-        if not progress.is_executing_report():
+        if not notebook_context.is_executing_report():
             self._show_extra_sections()
         parameters = self.p or Parameters.build({"fail_if": self._namespace.get("fail_if")})
         if (fail_if := parameters.choose_fail_if()) != "never":
@@ -251,7 +251,7 @@ class LessonSession:
             read_template_cells(outline.find_extra_sections_template(self._notebook)),
             dict(self._namespace),
         )
-        if progress.is_interactive_notebook():
+        if notebook_context.is_interactive_notebook():
             self.show(build_sections_widget(cells, variables, self._note))
             return
         for output in iter_cell_outputs(cells, CellExecutor(variables=variables, as_images=True)):
@@ -279,7 +279,7 @@ class LessonSession:
 
         Return None if the notebook is not interactive, or if `run` is itself that sample run.
         """
-        sample = self._sample_run if progress.is_interactive_notebook() else None
+        sample = self._sample_run if notebook_context.is_interactive_notebook() else None
         return sample if sample is not None and sample.id != run.id else None
 
     @functools.cached_property
@@ -319,7 +319,7 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
     values = {name: value for name, value in given.values.items() if name not in given.stale}
     sensitive_parameters.reject_caller_only_parameters(values, "a notebook's parameters")
     recorded = bool(values.get("run_id") or values.get("resume"))
-    interactive = progress.is_interactive_notebook() and not given.injected and not recorded
+    interactive = notebook_context.is_interactive_notebook() and not given.injected and not recorded
     cell = lesson.parameter_cell_values()
     unchanged = {name for name, value in cell.items() if values.get(name) == value} - given.injected
     values = {name: value for name, value in values.items() if name not in unchanged}
@@ -332,8 +332,8 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
         context=given.injected,
     )
     validated.warn_about_ignored_edits(values.keys(), given.injected)
-    if not progress.is_executing_report():
-        progress.print_notice(
+    if not notebook_context.is_executing_report():
+        notices.print_notice(
             _RECORDED_RUN_NOTICE if recorded else _describe_short_or_full_version(validated, values["quick"], given),
             in_hand_in=True,
         )

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 from labkit._internal import exit_hooks, interrupts
 from labkit._internal.missing_packages import refuse_import_on_windows
-from labkit._internal.progress import Progress, print_notice, show_step_in_notebook
+from labkit._internal.notices import print_notice
+from labkit._internal.progress import Progress, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, ClusterError, LabkitError, RunError
 from labkit.experiments.failover.parameters import Failover

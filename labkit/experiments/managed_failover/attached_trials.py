@@ -10,7 +10,8 @@ import random
 import time
 
 from labkit._internal import interrupts
-from labkit._internal.progress import Progress, print_notice
+from labkit._internal.notices import print_notice
+from labkit._internal.progress import Progress
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.cluster import Cluster

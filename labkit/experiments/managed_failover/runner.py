@@ -16,8 +16,9 @@ from functools import partial
 from labkit import managers
 from labkit._internal import interrupts, paths
 from labkit._internal.names import Manager
+from labkit._internal.notices import print_notice
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import Progress, print_notice
+from labkit._internal.progress import Progress
 from labkit.clusters import providers
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.system import processes

@@ -10,8 +10,9 @@ from dataclasses import replace
 
 from labkit._internal import interrupts
 from labkit._internal.names import REGISTERS, ReadPolicy, ReadScenario
+from labkit._internal.notices import print_notice
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import Progress, print_notice
+from labkit._internal.progress import Progress
 from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS

@@ -5,8 +5,9 @@ import math
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor
 
+from labkit._internal.notices import print_to_stderr
 from labkit._internal.number_formatting import format_abs_percent, format_quantity
-from labkit._internal.progress import print_to_stderr, show_step_in_notebook
+from labkit._internal.progress import show_step_in_notebook
 from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries import paired_changes
 from labkit.clusters.cluster import Cluster

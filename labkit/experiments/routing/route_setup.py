@@ -5,7 +5,7 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.clusters.cluster import Cluster
 from labkit.errors import ClusterError, ProviderUnavailable
 from labkit.experiments.routing.load_targets import (

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from labkit import managers
 from labkit._internal import interrupts
 from labkit._internal.names import RouteFault
+from labkit._internal.notices import print_notice
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import print_notice
 from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.reservation import ensure_teardown_if_killed, find_killed_run_of_cluster, reserve_cluster

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Executor
 
 from labkit._internal.names import Policy, multiprocess_arm_name, pool_size_arm_name, service_bypass_arm_name
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.experiments.service import k6
 from labkit.experiments.service.parameters import ARMS, ThroughAService
 from labkit.experiments.shared.policy_benchmark import measure_node_selection_costs

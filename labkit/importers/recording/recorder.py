@@ -8,8 +8,8 @@ from pathlib import Path
 
 from labkit._internal import interrupts, text_decoding
 from labkit._internal.names import API
+from labkit._internal.notices import log as logger
 from labkit._internal.operation_fields import OperationFields
-from labkit._internal.progress import log as logger
 from labkit.clusters import operation_events
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.queries import connection_reuse

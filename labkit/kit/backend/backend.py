@@ -8,8 +8,8 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal.full_text_frame import FullTextFrame
+from labkit._internal.notices import print_notice
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import print_notice
 from labkit._internal.secret_masking import mask_known_secrets
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster

@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.clusters.cluster import Cluster
 from labkit.kit.backend import sessions, statements, waiting
 from labkit.kit.backend.backend import Backend

@@ -5,7 +5,7 @@ from typing import Literal
 
 import pandas as pd
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.compose.separate_servers import REPLICA_ADVICE

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from labkit._internal import interrupts
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit._internal.statement_log.calls import LoggedCall, assemble_logged_calls
 from labkit._internal.statement_log.entries import parse_entries
 from labkit.clusters import sql

@@ -6,7 +6,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sql_tokens import TOKEN
 from labkit._internal.statement_log.calls import LoggedCall, parse_parameters

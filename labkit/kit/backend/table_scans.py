@@ -15,7 +15,7 @@ from typing import Any
 
 import pandas as pd
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.compose.cluster import ComposeCluster

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from labkit._internal.log_translations import NO_CONNECTION_SLOT
+from labkit._internal.notices import print_notice
 from labkit._internal.number_formatting import format_number, format_percent
-from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster

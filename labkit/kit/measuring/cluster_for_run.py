@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Iterator
 
 from labkit._internal import interrupts
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.config_files import EXPERIMENT_FILE

@@ -5,8 +5,8 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from labkit._internal.notebook_context import is_interactive_notebook
 from labkit._internal.notice_records import NOTICE_MIME
-from labkit._internal.progress import is_interactive_notebook
 from labkit.kit.measuring.live_chart import ClusterActivity, LiveChart
 from labkit.loadgen.generator.live_history import WINDOW_S, LiveHistory
 

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from weakref import WeakValueDictionary
 
+from labkit._internal.notebook_context import get_kernel_shell
 from labkit._internal.notice_records import RUNS_MIME
-from labkit._internal.progress import get_kernel_shell
 from labkit.errors import LabkitError
 from labkit.results.store import Run, read_run
 

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor
 
 from labkit._internal import interrupts
-from labkit._internal.progress import Progress, log, print_notice, show_step_in_notebook
+from labkit._internal.notices import log, print_notice
+from labkit._internal.progress import Progress, show_step_in_notebook
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS

@@ -20,8 +20,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from labkit._internal import interrupts, paths
 from labkit._internal.log_values import omit_values_from_log
+from labkit._internal.notices import print_notice
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import print_notice, show_step_in_notebook
+from labkit._internal.progress import show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting

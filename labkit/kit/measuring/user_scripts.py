@@ -5,7 +5,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from labkit._internal.names import INSERT, REGISTER_TABLE
-from labkit._internal.progress import print_notice, show_step_in_notebook
+from labkit._internal.notices import print_notice
+from labkit._internal.progress import show_step_in_notebook
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Literal
 
-from labkit._internal import progress
+from labkit._internal import notebook_context
 from labkit._internal.notice_records import NOTICE_MIME
 
 _CellEvent = Literal["start", "step", "finding", "error"]
@@ -21,7 +21,7 @@ _last_requested_at: dt.datetime | None = None
 def follow_running_lab() -> None:
     """Keep the running cell in view and end on the finding, if the rest of the notebook is queued behind this cell."""
     global _last_requested_at
-    if not progress.is_interactive_notebook():
+    if not notebook_context.is_interactive_notebook():
         return
     shell = sys.modules["IPython"].get_ipython()
     _last_requested_at = shell.kernel.get_parent()["header"].get("date")
@@ -49,7 +49,7 @@ def _announce_queued_cell(_: object) -> None:
     previous, _last_requested_at = _last_requested_at, request["header"].get("date")
     if not _are_requested_together(previous, _last_requested_at):
         shell.events.unregister("pre_run_cell", _announce_queued_cell)
-    elif progress.is_interactive_notebook():
+    elif notebook_context.is_interactive_notebook():
         announce_cell("finding" if "summary" in request["metadata"].get("tags", ()) else "step")
 
 

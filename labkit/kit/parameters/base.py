@@ -25,7 +25,7 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticKnownError
 
-from labkit._internal import input_files, progress
+from labkit._internal import input_files, notebook_context
 from labkit._internal.names import FailIf
 from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.secret_masking import mask_secrets
@@ -123,7 +123,7 @@ class Parameters(BaseModel):
 
     def choose_fail_if(self) -> FailIf:
         """Return `fail_if` for a notebook. Unless it was given, a batch job, as of papermill, gets "invalid"."""
-        is_batch_job = progress.is_unattended_notebook() and not progress.is_executing_report()
+        is_batch_job = notebook_context.is_unattended_notebook() and not notebook_context.is_executing_report()
         if is_batch_job and "fail_if" not in self.model_fields_set:
             return "invalid"
         return self.fail_if

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit._internal.notice_records import print_and_record
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.errors import BadInput
 from labkit.kit.notebooks import tracebacks
 

@@ -11,7 +11,7 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.sql import SQL, Identifier
 
 from labkit._internal import frozen_time, paths
-from labkit._internal.progress import log
+from labkit._internal.notices import log
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster

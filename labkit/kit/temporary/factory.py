@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator, Mapping
 
 from labkit._internal import frozen_time, paths
-from labkit._internal.progress import log
+from labkit._internal.notices import log
 from labkit._internal.remedies import make_env_variable_remedy
 from labkit.clusters import reservation
 from labkit.clusters.providers import startup_checks

@@ -6,8 +6,8 @@ from typing import Any
 
 import pandas as pd
 
+from labkit._internal.notices import print_notice, wait_for_enter
 from labkit._internal.optional_readings import OptionalReading
-from labkit._internal.progress import print_notice, wait_for_enter
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.html_charts.notebook_output import CellOutput, display_outputs
 from labkit.analysis.notebook_figures import SERIES_NAMES

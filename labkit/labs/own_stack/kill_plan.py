@@ -5,7 +5,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from labkit._internal.names import FailIf
-from labkit._internal.progress import is_interactive_notebook, print_notice
+from labkit._internal.notebook_context import is_interactive_notebook
+from labkit._internal.notices import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis import run_answers
 from labkit.clusters.cluster import Cluster

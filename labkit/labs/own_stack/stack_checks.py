@@ -6,8 +6,9 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
+from labkit._internal.notebook_context import is_interactive_notebook, is_unattended_notebook
+from labkit._internal.notices import print_notice
 from labkit._internal.number_formatting import join_with_and
-from labkit._internal.progress import is_interactive_notebook, is_unattended_notebook, print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node

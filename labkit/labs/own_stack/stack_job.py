@@ -4,7 +4,9 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
-from labkit._internal.progress import Progress, is_interactive_notebook, print_notice
+from labkit._internal.notebook_context import is_interactive_notebook
+from labkit._internal.notices import print_notice
+from labkit._internal.progress import Progress
 from labkit.clusters.providers.compose import saved_settings
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.provider_metadata import ProviderName

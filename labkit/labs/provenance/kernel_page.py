@@ -4,8 +4,9 @@ import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from labkit._internal.notebook_context import get_kernel_shell
 from labkit._internal.notice_records import PROVENANCE_MIME
-from labkit._internal.progress import get_kernel_shell, print_notice
+from labkit._internal.notices import print_notice
 from labkit.errors import LabkitError
 from labkit.kit.measuring import notebook_runs
 from labkit.labs.provenance import opened_runs

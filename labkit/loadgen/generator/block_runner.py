@@ -13,7 +13,8 @@ import numpy as np
 import numpy.typing as npt
 
 from labkit._internal.error_text import escape_control_characters
-from labkit._internal.progress import Progress, print_to_stderr
+from labkit._internal.notices import print_to_stderr
+from labkit._internal.progress import Progress
 from labkit._internal.secret_masking import redact_passwords
 from labkit.loadgen.generator.arrivals import Arrivals, OpenLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool, LoadInterrupted

@@ -11,7 +11,7 @@ from fixtures.compose_stacks import AWKWARD, PATRONI, UNPUBLISHED, Project, runn
 from fixtures.optional_programs import needs
 
 import labkit
-from labkit._internal.progress import log
+from labkit._internal.notices import log
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined
 from labkit.failover import Refused, log_completeness

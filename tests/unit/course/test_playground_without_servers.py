@@ -6,7 +6,7 @@ import time
 import pytest
 
 import labkit
-from labkit._internal import paths, progress
+from labkit._internal import notebook_context, paths
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.animation import EventMark, Frame
 from labkit.course.playground.ui import session
@@ -29,7 +29,7 @@ def test_port_in_use_is_refused_before_any_server_starts(tmp_path):
 
 
 def test_playground_starts_nothing_in_report_mode(tmp_path):
-    with progress.mark_report_executing(), paths.override_data_folder(tmp_path):
+    with notebook_context.mark_report_executing(), paths.override_data_folder(tmp_path):
         shown = labkit.playground(manager="patroni")
         shown.close()
     assert "labkit playground" in repr(shown)

@@ -11,7 +11,7 @@ from typing import Any
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.error_text import format_remedies
-from labkit._internal.progress import log_notice
+from labkit._internal.notices import log_notice
 from labkit.clusters import sql
 from labkit.clusters.logs import node_log, server_log
 from labkit.clusters.node import Node, query_role_or_none

@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from labkit._internal.notices import log, print_notice
 from labkit._internal.numpy_values import unwrap_numpy
-from labkit._internal.progress import log, print_notice
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters import sql

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
-from labkit._internal.progress import log_notice
+from labkit._internal.notices import log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.providers.compose import entrypoints, servers
 from labkit.clusters.providers.compose.containers import ServerControl

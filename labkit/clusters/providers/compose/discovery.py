@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.missing_packages import refuse_import_on_windows
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.providers.attach.provider import MIN_MAJOR

@@ -3,8 +3,8 @@
 import contextlib
 from collections.abc import Iterable
 
+from labkit._internal.notices import log, log_notice
 from labkit._internal.number_formatting import join_with_and
-from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.node import Node

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.providers.compose.project_paths import PROJECT_LABEL, match_projects, translate_mount_source
 from labkit.clusters.providers.docker import own_container

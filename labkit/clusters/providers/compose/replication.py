@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal.progress import log, log_notice
+from labkit._internal.notices import log, log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting

@@ -5,7 +5,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from labkit._internal import interrupts
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose.managers import find_manager

@@ -14,8 +14,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from labkit._internal import files, paths
+from labkit._internal.notices import log
 from labkit._internal.number_formatting import MIB
-from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import NamedTuple, Self
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.clusters.providers.docker import own_container
 from labkit.clusters.providers.docker.engine import Container, Engine, translate_errors
 

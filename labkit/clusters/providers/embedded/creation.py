@@ -15,7 +15,7 @@ from pathlib import Path
 from psycopg.conninfo import make_conninfo
 
 from labkit._internal import interrupts
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal.progress import log
+from labkit._internal.notices import log
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit.clusters import sql

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from psycopg.conninfo import conninfo_to_dict
 
-from labkit._internal.progress import log
+from labkit._internal.notices import log
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.capabilities import SupportsNetworkFaults
 from labkit.clusters.node import Node

@@ -9,8 +9,8 @@ from collections.abc import Collection, Sequence
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal import interrupts, paths
+from labkit._internal.notices import log, log_notice, print_notice
 from labkit._internal.number_formatting import join_with_and
-from labkit._internal.progress import log, log_notice, print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names
 from labkit.clusters import sql

@@ -12,8 +12,8 @@ from dataclasses import replace
 
 from labkit._internal import interrupts, paths
 from labkit._internal.files import suppress_disk_full, write_atomically
+from labkit._internal.notices import log, print_notice
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import log, print_notice
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import StopMode

@@ -16,8 +16,8 @@ from pathlib import Path
 import psutil
 
 from labkit._internal import files, interrupts, paths
+from labkit._internal.notices import print_notice
 from labkit._internal.number_formatting import join_with_and
-from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import startup_checks

@@ -4,7 +4,7 @@ from typing import Any
 
 from markupsafe import Markup
 
-from labkit._internal import progress
+from labkit._internal import notebook_context
 from labkit.analysis.html_charts.markup import tag
 from labkit.analysis.html_charts.notebook_output import build_html_output
 from labkit.course import outline
@@ -51,7 +51,7 @@ class ExercisesDisplay:
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, Any]:
         outputs: dict[str, Any] = {"text/plain": repr(self)}
-        if not progress.is_interactive_notebook():
+        if not notebook_context.is_interactive_notebook():
             return outputs
         if not self._notebook:
             return outputs | {"text/html": _render_progress_html()}

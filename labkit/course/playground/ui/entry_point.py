@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
-from labkit._internal import interrupts, missing_packages, progress
+from labkit._internal import interrupts, missing_packages, notebook_context
 from labkit.course.playground.settings import PlaygroundStartupOptions
 from labkit.kit.measuring import running_demos
 
@@ -54,9 +54,9 @@ def playground(
     With `manager="patroni"`, Patroni handles failover. Raises BadInput, and outside a notebook also ClusterError.
     """
     options = PlaygroundStartupOptions(switches, quests, manager, port)
-    if progress.is_interactive_notebook():
+    if notebook_context.is_interactive_notebook():
         return _open_in_cell(options)
-    if progress.is_unattended_notebook():
+    if notebook_context.is_unattended_notebook():
         return Playground(note=_BATCH_NOTE)
     missing_packages.refuse_import_on_windows(__name__)
     from labkit.course.playground.ui.web_server import serve_playground

@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.errors import BadInput
 from labkit.kit.backend.discovery.backend_api import BackendApi

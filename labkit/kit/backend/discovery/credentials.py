@@ -4,7 +4,7 @@ import contextlib
 import itertools
 from typing import Any
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.clusters.waiting import becomes_true_within
 from labkit.errors import LabkitError
 from labkit.kit.backend.discovery.backend_api import SEEDED_LOGIN, BackendApi

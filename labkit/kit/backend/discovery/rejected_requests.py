@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.errors import LabkitError
 from labkit.kit.backend.discovery.openapi import Route
 from labkit.kit.http_api import ApiRequest, ApiResponse, Rejected

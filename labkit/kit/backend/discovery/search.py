@@ -5,7 +5,7 @@ import itertools
 import re
 from typing import Any, NamedTuple
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.errors import BadInput
 from labkit.kit.backend.discovery.backend_api import BackendApi
 from labkit.kit.backend.discovery.openapi import (

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import wait
 
 from labkit._internal.daemon_threads import call_in_daemon_thread
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit.clusters.node import Node
 from labkit.clusters.replication.stall_diagnosis import GRACE_PERIOD_S, diagnose_waiting_commits
 from labkit.errors import BadInput, Declined

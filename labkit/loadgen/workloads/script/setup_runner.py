@@ -12,7 +12,7 @@ from typing import Final
 
 import psycopg
 
-from labkit._internal.progress import print_notice
+from labkit._internal.notices import print_notice
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit._internal.sql_tokens import NAME_PATTERN
 from labkit.clusters import sql
