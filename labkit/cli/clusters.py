@@ -16,7 +16,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, make_text_remedy
 from labkit.cli import doctor, error_text, manager_status
 from labkit.cli.options import as_json_option, make_older_than_option, print_result
-from labkit.clusters import reservation, sql
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
 from labkit.clusters.providers import PROVIDERS, get_provider, server_exits
@@ -25,12 +25,9 @@ from labkit.clusters.providers.interface import ClusterWasMoved
 from labkit.clusters.providers.provider_metadata import DOCKER, EMBEDDED, PROVIDER_DECLARATIONS, ProviderMetadata
 from labkit.clusters.queries import connection_reuse
 from labkit.clusters.replication import disconnection, stall_diagnosis, subscription_errors, subscriptions, topology
-from labkit.clusters.reservation import (
-    find_killed_run_of_cluster,
-    mark_as_user_owned,
-    read_run_id_marker,
-    reserve_cluster,
-)
+from labkit.clusters.reservation import marker_files
+from labkit.clusters.reservation.cluster_locks import reserve_cluster
+from labkit.clusters.reservation.marker_files import find_killed_run_of_cluster, mark_as_user_owned, read_run_id_marker
 from labkit.course.exercises.live_cluster.exercise import build_start_exercise_remedy, read_current_exercise
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.failover import offline_state, progress_journal, split_brain
@@ -256,7 +253,7 @@ def _matches_down_filters(name: str, declared: ProviderMetadata, of_runs: bool, 
         return False
     with contextlib.suppress(OSError, ClusterError):  # skip a cluster whose state cannot be read
         is_old = age is None or time.time() - up_down.read_last_use_time(name, declared.name) > age.total_seconds()
-        return is_old and not reservation.was_started_by_user(name, declared.name)
+        return is_old and not marker_files.was_started_by_user(name, declared.name)
     return False
 
 

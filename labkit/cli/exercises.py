@@ -12,7 +12,8 @@ from labkit._internal import paths
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.cli.options import as_json_option, print_result
-from labkit.clusters.reservation import cancel_teardown, reserve_cluster
+from labkit.clusters.reservation.cluster_locks import reserve_cluster
+from labkit.clusters.reservation.teardown_guard import cancel_teardown
 from labkit.course import outline
 from labkit.course.exercises.live_cluster.exercise import (
     REPLICAS,

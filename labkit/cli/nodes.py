@@ -17,7 +17,7 @@ from labkit.clusters.node import SCRAM
 from labkit.clusters.providers import get_provider
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS
 from labkit.clusters.queries import tablespaces
-from labkit.clusters.reservation import mark_as_user_owned
+from labkit.clusters.reservation.marker_files import mark_as_user_owned
 from labkit.clusters.system import binaries
 from labkit.course.exercises.live_cluster.exercise import reject_exercise_cluster
 from labkit.errors import BadInput, ClusterError

@@ -18,15 +18,15 @@ from labkit.clusters.providers.embedded.state import ClusterState
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import COMPOSE, DOCKER, EMBEDDED, ProviderName
 from labkit.clusters.queries import app_privileges
-from labkit.clusters.reservation import (
-    cancel_teardown,
-    claim_lab_cluster,
+from labkit.clusters.reservation.cluster_locks import reserve_cluster
+from labkit.clusters.reservation.kept_clusters import claim_lab_cluster
+from labkit.clusters.reservation.marker_files import (
     mark_as_user_owned,
     read_run_id_marker,
     remove_markers,
-    reserve_cluster,
     was_started_by_user,
 )
+from labkit.clusters.reservation.teardown_guard import cancel_teardown
 from labkit.clusters.system import background_agents, local_ports, private_folders
 from labkit.errors import BadInput, ClusterError, Declined
 from labkit.managers import manager_record as record

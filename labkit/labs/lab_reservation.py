@@ -18,6 +18,7 @@ from labkit.clusters.providers.provider_metadata import (
     ProviderName,
     find_cluster_name_problems,
 )
+from labkit.clusters.reservation import cluster_locks, kept_clusters, marker_files, teardown_guard
 from labkit.clusters.system import local_ports
 from labkit.errors import BadInput, ClusterError, LabkitError, LoadError
 from labkit.kit import up_down
@@ -53,22 +54,22 @@ class LabReservation:
             _dismiss_kernel_guard(provider, name)  # or a refusal below would come with the advice to start the lab
         with contextlib.ExitStack() as locks:
             holder = _describe_lab(number)
-            locks.enter_context(reservation.reserve_for_lab(provider, name, holder, alternative, is_job=is_batch_job))
+            locks.enter_context(cluster_locks.reserve_for_lab(provider, name, holder, alternative, is_job=is_batch_job))
             if self._owns_servers:
                 self._claim_name(p, holder, alternative)
             if is_batch_job:
                 job = f"lab-{number}-{secrets.token_hex(3)}"
-                self._guard = reservation.start_guard(provider, job, "purge", [name], self._guard_module)
+                self._guard = teardown_guard.start_guard(provider, job, "purge", [name], self._guard_module)
                 assert self._guard.stdin is not None
                 locks.enter_context(files.drop_descriptor_on_fork(self._guard.stdin.fileno()))
-                reservation.write_run_id_marker(provider, name, "run", job)
+                marker_files.write_run_id_marker(provider, name, "run", job)
             self._locks = locks.pop_all()
         # The guard acts only on a cluster that is not locked, and Python may close the guard's pipe before the locks.
         atexit.register(self._locks.close)
 
     def _claim_name(self, p: LabParameters, holder: str, alternative: str) -> None:
         """Mark the cluster as a lab's. Raises ClusterError if it is the user's, because the lab would delete it."""
-        reservation.take_over_kept_cluster(self._provider, self._name, holder, alternative)
+        kept_clusters.take_over_kept_cluster(self._provider, self._name, holder, alternative)
         _dismiss_kernel_guard(self._provider, self._name)
         if not self._may_delete_existing(p) and self._exists():
             remedies = [make_text_remedy("choose another `cluster_name`")]
@@ -76,23 +77,23 @@ class LabReservation:
                 remedies.append(Remedy("down", "deletes it", purge=True, name=self._name, provider=self._provider))
             reason = f"cluster_name: {self._name} exists and may hold data of yours, and this lab would delete it"
             raise ClusterError(reason, remedy=remedies)
-        reservation.remove_markers(self._provider, self._name, "claimed")
-        reservation.write_run_id_marker(self._provider, self._name, "lab", holder)
+        marker_files.remove_markers(self._provider, self._name, "claimed")
+        marker_files.write_run_id_marker(self._provider, self._name, "lab", holder)
 
     def _may_delete_existing(self, p: LabParameters) -> bool:
-        if reservation.read_run_id_marker(self._provider, self._name, "claimed"):
+        if marker_files.read_run_id_marker(self._provider, self._name, "claimed"):
             return False
-        return has_default_name(p) or bool(reservation.read_run_id_marker(self._provider, self._name, "lab"))
+        return has_default_name(p) or bool(marker_files.read_run_id_marker(self._provider, self._name, "lab"))
 
     def stop_servers_if_kernel_ends(self) -> None:
         """Have a guard stop the lab's servers if this kernel ends before `release`. A batch job has its own guard."""
         if self._owns_servers and self._guard is None:
-            _start_new_kernel_guard(self._provider, self._name, reservation.STOP_KEPT, self._guard_module)
+            _start_new_kernel_guard(self._provider, self._name, kept_clusters.STOP_KEPT, self._guard_module)
 
     def keep_example(self) -> bool:
         """Have a guard delete the example stack when this kernel ends, and say so. Return False if none can start."""
         try:
-            _start_new_kernel_guard(self._provider, self._name, reservation.PURGE_KEPT, self._guard_module)
+            _start_new_kernel_guard(self._provider, self._name, kept_clusters.PURGE_KEPT, self._guard_module)
         except OSError:
             return False
         notices.print_notice(
@@ -118,18 +119,18 @@ class LabReservation:
         atexit.unregister(self._locks.close)
         with self._locks:
             if self._guard is not None:
-                reservation.remove_markers(self._provider, self._name, "run", even_if_held=True)
+                marker_files.remove_markers(self._provider, self._name, "run", even_if_held=True)
                 self._guard.communicate(b"\n")
             if self._owns_servers and not self._is_kept():
                 _dismiss_kernel_guard(self._provider, self._name)
-                reservation.remove_markers(self._provider, self._name, "kept", even_if_held=True)
+                marker_files.remove_markers(self._provider, self._name, "kept", even_if_held=True)
             if self._owns_servers and not self._exists():
-                reservation.remove_markers(self._provider, self._name, "lab", even_if_held=True)
+                marker_files.remove_markers(self._provider, self._name, "lab", even_if_held=True)
                 FINISHED_WITHOUT_SERVERS.append(self)
 
     def _is_kept(self) -> bool:
         guard = _KERNEL_GUARDS.get((self._provider, self._name))
-        return guard is not None and guard.action == reservation.PURGE_KEPT and self._exists()
+        return guard is not None and guard.action == kept_clusters.PURGE_KEPT and self._exists()
 
     def print_restart_advice(self) -> None:
         servers = "example stack" if self._is_stack else "cluster"
@@ -141,7 +142,7 @@ class _KernelGuard:
 
     def __init__(self, provider: ProviderName, name: str, guard_id: str, action: str, module: str) -> None:
         self.id, self.action, self._pipe = guard_id, action, contextlib.ExitStack()
-        self._process = reservation.start_guard(provider, guard_id, action, [name], module)
+        self._process = teardown_guard.start_guard(provider, guard_id, action, [name], module)
         assert self._process.stdin is not None
         self._pipe.enter_context(files.drop_descriptor_on_fork(self._process.stdin.fileno()))
 
@@ -163,10 +164,10 @@ def keep_until_kernel_ends(provider: ProviderName, name: str) -> None:
         return
     try:
         if is_reserved:
-            _start_new_kernel_guard(provider, name, reservation.PURGE_KEPT)
+            _start_new_kernel_guard(provider, name, kept_clusters.PURGE_KEPT)
         elif guard and not guard.is_running():
             # Leave the marker as it is: without the lab's lock, writing it could undo another job's takeover.
-            _start_kernel_guard(provider, name, guard.id, reservation.PURGE_KEPT)
+            _start_kernel_guard(provider, name, guard.id, kept_clusters.PURGE_KEPT)
     except OSError as error:
         _dismiss_kernel_guard(provider, name)
         up_down.down(name, provider=provider, purge=True)
@@ -177,15 +178,15 @@ def keep_until_kernel_ends(provider: ProviderName, name: str) -> None:
 
 def _has_lost_cluster(provider: ProviderName, name: str) -> bool:
     """Return whether another job or a command has cancelled this kernel's guard of a cluster."""
-    return _KERNEL_GUARDS[provider, name].id != reservation.read_run_id_marker(provider, name, "kept")
+    return _KERNEL_GUARDS[provider, name].id != marker_files.read_run_id_marker(provider, name, "kept")
 
 
 def _start_new_kernel_guard(provider: ProviderName, name: str, action: str, module: str = reservation.__name__) -> None:
     """Make a new guard responsible for a cluster. The caller must hold the lab's lock."""
     guard_id = f"kernel-{os.getpid()}-{secrets.token_hex(3)}"
     _start_kernel_guard(provider, name, guard_id, action, module)
-    reservation.write_run_id_marker(provider, name, "kept", guard_id)
-    reservation.remove_markers(provider, name, "claimed")
+    marker_files.write_run_id_marker(provider, name, "kept", guard_id)
+    marker_files.remove_markers(provider, name, "claimed")
 
 
 def _start_kernel_guard(
@@ -206,7 +207,7 @@ def explain_deleted_cluster(result: Any) -> None:
         for finished in FINISHED_WITHOUT_SERVERS:
             finished.print_restart_advice()
         for provider, name in _KERNEL_GUARDS.keys() - RESERVATIONS.keys():
-            if _has_lost_cluster(provider, name) and not reservation.read_run_id_marker(provider, name, "claimed"):
+            if _has_lost_cluster(provider, name) and not marker_files.read_run_id_marker(provider, name, "claimed"):
                 notices.print_to_stderr(
                     f"Another job has taken over the lab's cluster {name}, or `labkit down` has stopped or deleted it. "
                     + _RESTART_ADVICE

@@ -15,7 +15,8 @@ from jupyter_client.manager import KernelManager
 
 import labkit
 from labkit._internal import files
-from labkit.clusters import providers, reservation
+from labkit.clusters import providers
+from labkit.clusters.reservation import cluster_locks, kept_clusters, marker_files
 from labkit.clusters.system import processes
 from labkit.clusters.waiting import wait_until
 from labkit.labs import lab_notebooks
@@ -66,7 +67,7 @@ class Kernel:
         assert reply["content"]["status"] == expected, text
         return text
 
-    def list_guards(self, action=reservation.PURGE_KEPT):
+    def list_guards(self, action=kept_clusters.PURGE_KEPT):
         return filter_by_command(self.process.children(), action)
 
     def signal_descendants(self, number):
@@ -124,13 +125,13 @@ def test_cluster_serves_after_the_last_cell_until_the_kernel_is_killed(start_ker
     assert "has deleted" not in kernel.run("cluster.node('pg9')", expected="error")
 
     assert "killed" not in invoke("status", "--name", NAME).output
-    reservation.mark_as_user_owned("embedded", NAME)  # as `labkit psql` does
+    marker_files.mark_as_user_owned("embedded", NAME)  # as `labkit psql` does
     assert kernel.list_guards() == [first_guard]
 
     kernel.run(START)  # Run All again
     assert kernel.list_guards() == []
     assert kernel.run(LAST) == KEPT
-    assert kernel.list_guards(reservation.STOP_KEPT) == []
+    assert kernel.list_guards(kept_clusters.STOP_KEPT) == []
     (killed_guard,) = kernel.list_guards()
     killed_guard.kill()
     wait_for_exit(killed_guard)
@@ -201,7 +202,7 @@ def test_new_start_waits_for_a_guard_that_is_deleting_and_a_shutdown_deletes_too
 
     (guard,) = new.list_guards()
     server = find_server()
-    with reservation.reserve_cluster("embedded", NAME):  # as an experiment does
+    with cluster_locks.reserve_cluster("embedded", NAME):  # as an experiment does
         new.manager.shutdown_kernel()
         guard_lock = root / f".{NAME}.guard.lock"
         wait_until(lambda: guard_lock.read_text().strip() == str(guard.pid), HANG_DEADLINE_S, "the guard to try")
@@ -218,7 +219,7 @@ def test_cluster_is_deleted_at_once_without_a_guard_and_stays_after_down(start_k
     kernel.run(START)
     no_guard = """
 from unittest import mock
-with mock.patch("labkit.clusters.reservation.start_guard", side_effect=BlockingIOError(11, "cannot fork")):
+with mock.patch("labkit.clusters.reservation.teardown_guard.start_guard", side_effect=BlockingIOError(11, "cannot fork")):
     job.clean_up()
 job.finish()
 """
@@ -282,7 +283,7 @@ def test_cluster_that_up_has_claimed_outlasts_the_next_lab_and_its_kernel(start_
 def test_servers_of_an_unfinished_lab_stop_with_its_kernel_and_keep_their_data(start_kernel):
     kernel = start_kernel()
     kernel.run(START + "1 / 0", expected="error")
-    (guard,), server = kernel.list_guards(reservation.STOP_KEPT), find_server()
+    (guard,), server = kernel.list_guards(kept_clusters.STOP_KEPT), find_server()
     kernel.signal_descendants(signal.SIGTERM)
     kernel.process.terminate()
     wait_for_exit(guard, server)
@@ -291,7 +292,7 @@ def test_servers_of_an_unfinished_lab_stop_with_its_kernel_and_keep_their_data(s
 
     kernel = start_kernel()
     kernel.run(START + "labkit.down(cluster_name, purge=True)\njob.finish()")
-    assert kernel.list_guards(reservation.STOP_KEPT) == []
+    assert kernel.list_guards(kept_clusters.STOP_KEPT) == []
     assert_nothing_is_left()
 
 
@@ -355,7 +356,7 @@ job = labkit.start_lab(4, revision=3)
 compose_example(cluster_name, {up!r}, USERS="50")
 """
     )
-    (guard,) = kernel.list_guards(reservation.STOP_KEPT)
+    (guard,) = kernel.list_guards(kept_clusters.STOP_KEPT)
     with monkeypatch.context() as patch:
         patch.setenv("LABKIT_DATA", str(tmp_path / "other"))
         try:
@@ -366,7 +367,7 @@ compose_example(cluster_name, {up!r}, USERS="50")
             assert example_stack.has_containers_or_volumes(NAME) == is_replaced
         finally:
             example_stack.compose_example(NAME, "down --volumes --timeout=1")
-    assert not reservation.read_run_id_marker("docker", NAME, "containers")
+    assert not marker_files.read_run_id_marker("docker", NAME, "containers")
 
 
 @needs("docker")

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator, Sequence
 
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.animation import LeaderLease
-from labkit.clusters import reservation
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.replication import sync_replication
+from labkit.clusters.reservation import disposable_clusters
 from labkit.clusters.waiting import wait_until
 from labkit.course.playground.cluster_control import SERVER_SETTINGS, ClusterControl
 from labkit.errors import ClusterError
@@ -125,10 +125,10 @@ class PatroniClusterControl(ClusterControl):
 @contextlib.contextmanager
 def create_patroni_cluster(on_startup_step: Callable[[str], object]) -> Iterator[ClusterControl]:
     """Create a temporary Patroni cluster with the shortest allowed lease. Raises ClusterError, ProviderUnavailable."""
-    name, manager = reservation.make_temporary_cluster_name(), PatroniManager()
+    name, manager = disposable_clusters.make_temporary_cluster_name(), PatroniManager()
     manager.check_installed()
     on_startup_step("creating three servers, each with its Patroni, and etcd (20 s)")
-    with reservation.reserve_temporary_cluster(EMBEDDED.name, name):
+    with disposable_clusters.reserve_temporary_cluster(EMBEDDED.name, name):
         spec = ManagedClusterSpec(
             name, preset=FASTEST_PRESET, links=True, settings=factory.DEFAULT_SETTINGS | SERVER_SETTINGS
         )

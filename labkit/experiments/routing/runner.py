@@ -14,7 +14,9 @@ from labkit._internal.notices import print_notice
 from labkit._internal.number_formatting import format_quantity
 from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.reservation import ensure_teardown_if_killed, find_killed_run_of_cluster, reserve_cluster
+from labkit.clusters.reservation.cluster_locks import reserve_cluster
+from labkit.clusters.reservation.marker_files import find_killed_run_of_cluster
+from labkit.clusters.reservation.teardown_guard import ensure_teardown_if_killed
 from labkit.errors import BadInput, ProviderUnavailable
 from labkit.experiments.routing.failure_trials import PRIMARY_FAULTS, run_trial
 from labkit.experiments.routing.parameters import Routing

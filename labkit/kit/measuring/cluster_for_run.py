@@ -15,13 +15,13 @@ from labkit.clusters.providers.config_files import EXPERIMENT_FILE
 from labkit.clusters.providers.interface import ClusterSpec, ClusterWasMoved
 from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.clusters.providers.startup_checks import TooManyReplicas
-from labkit.clusters.reservation import (
-    ensure_teardown_if_killed,
+from labkit.clusters.reservation.marker_files import (
     read_run_id_marker,
     remove_markers,
     was_started_by_user,
     write_run_id_marker,
 )
+from labkit.clusters.reservation.teardown_guard import ensure_teardown_if_killed
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError
 from labkit.failover.progress_journal import describe_unfinished_operation
 from labkit.kit import up_down

@@ -26,7 +26,7 @@ from labkit._internal.progress import show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import providers, reservation
+from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.logs import node_log
 from labkit.clusters.providers.embedded.cluster_template import TemplateCloner
@@ -34,6 +34,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.queries import connection_reuse, slow_logins
 from labkit.clusters.replication import subscriptions, sync_replication, topology
+from labkit.clusters.reservation import cluster_locks, disposable_clusters, kept_clusters
 from labkit.clusters.system import host_info, private_folders, resource_limits
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
 from labkit.kit import up_down
@@ -140,7 +141,7 @@ def run_on_cluster_without_sigterm_handler(
     check_resource_limits(p)
     spec = ClusterSpec(p.cluster, p.replicas, makes_tables=p.creates_tables, seeds=p.seeds_users_table)
     with (
-        reservation.reserve_clusters(p.provider, p.cluster),
+        cluster_locks.reserve_clusters(p.provider, p.cluster),
         _manage_run_lifecycle(p) as run,
         contextlib.ExitStack() as progress,
         contextlib.ExitStack() as lease,
@@ -211,7 +212,7 @@ def run_on_existing_cluster(p: ServerParameters, cluster: Cluster) -> Iterator[R
     check_resource_limits(p)
     with (
         interrupts.raise_on_sigterm(),
-        reservation.protect_kept_cluster(cluster.provider, cluster.name),
+        kept_clusters.protect_kept_cluster(cluster.provider, cluster.name),
         _manage_run_lifecycle(p) as run,
     ):
         _record_cluster(run, p, cluster)
@@ -270,9 +271,9 @@ def open_run_with_cluster_factory[T, C: Cluster](
 
     with (
         interrupts.raise_on_sigterm(),
-        reservation.reserve_clusters(p.provider, p.cluster, *names),
+        cluster_locks.reserve_clusters(p.provider, p.cluster, *names),
         _manage_run_lifecycle(p, resumed) as run,
-        reservation.lease_disposable_clusters(p.provider, run.id, p.cluster, *names),
+        disposable_clusters.lease_disposable_clusters(p.provider, run.id, p.cluster, *names),
     ):
         try:
             yield run, recreate

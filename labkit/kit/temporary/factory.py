@@ -9,13 +9,13 @@ from collections.abc import Iterator, Mapping
 from labkit._internal import frozen_time, paths
 from labkit._internal.notices import log
 from labkit._internal.remedies import make_env_variable_remedy
-from labkit.clusters import reservation
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
+from labkit.clusters.reservation import disposable_clusters
 from labkit.clusters.system import local_ports
 from labkit.errors import ClusterError
 from labkit.kit.temporary.cluster import HBA_ANY_ROLE, TemporaryCluster, give_database_to_app
@@ -41,10 +41,10 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str | float] | None = N
     Raises BadInput for invalid arguments, ClusterError if the cluster cannot be started, or ProviderUnavailable if this
     machine cannot run servers.
     """
-    name, all_settings = reservation.make_temporary_cluster_name(), DEFAULT_SETTINGS | dict(settings or {})
+    name, all_settings = disposable_clusters.make_temporary_cluster_name(), DEFAULT_SETTINGS | dict(settings or {})
     startup_checks.check_spec(ClusterSpec(name, replicas, settings=all_settings))
     frozen_time.use_real_time()
-    with _reserve_ports(int(replicas) + 2) as ports, reservation.reserve_temporary_cluster(EMBEDDED.name, name):
+    with _reserve_ports(int(replicas) + 2) as ports, disposable_clusters.reserve_temporary_cluster(EMBEDDED.name, name):
         log.info("making cluster %s", name)
         created = EmbeddedProvider().up(ClusterSpec(name, replicas, ports[1], all_settings))
         passwords.update(state.read_passwords(paths.clusters_folder(), name).values())

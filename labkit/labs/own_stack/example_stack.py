@@ -9,7 +9,7 @@ from pathlib import Path
 
 from labkit._internal import files, paths
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import reservation
+from labkit.clusters.reservation import marker_files, teardown_guard
 from labkit.errors import ClusterError, ProviderUnavailable
 
 _FOLDER = Path("examples", "own_stack")
@@ -95,20 +95,20 @@ def compose_example(project: str, command: str, **variables: str) -> None:
 
 def _record_containers(project: str) -> None:
     """Record the example's containers for the guard of a kernel, if there is one."""
-    if reservation.read_run_id_marker("docker", project, "kept") and (ids := _list_containers_and_volumes(project)[0]):
-        reservation.write_run_id_marker("docker", project, "containers", "\n".join(ids))
+    if marker_files.read_run_id_marker("docker", project, "kept") and (ids := _list_containers_and_volumes(project)[0]):
+        marker_files.write_run_id_marker("docker", project, "containers", "\n".join(ids))
     else:
-        reservation.remove_markers("docker", project, "containers")
+        marker_files.remove_markers("docker", project, "containers")
 
 
 def _remove_example_of_ended_lab(project: str) -> None:
     """Delete the example, unless another data folder's lab has replaced the recorded containers with its own."""
-    recorded = reservation.read_run_id_marker("docker", project, "containers").split()
-    is_of_batch_job = bool(reservation.read_run_id_marker("docker", project, "run"))
+    recorded = marker_files.read_run_id_marker("docker", project, "containers").split()
+    is_of_batch_job = bool(marker_files.read_run_id_marker("docker", project, "run"))
     if is_of_batch_job or set(recorded) & set(_list_containers_and_volumes(project)[0]):
         compose_example(project, "down --volumes --timeout=1")
-    reservation.remove_markers("docker", project, "containers")
+    marker_files.remove_markers("docker", project, "containers")
 
 
 if __name__ == "__main__":  # the guard of labs 4 and 6, whose example starts afresh and so has no data to keep
-    reservation.run_guard_action(*sys.argv[1:], down=_remove_example_of_ended_lab)
+    teardown_guard.run_guard_action(*sys.argv[1:], down=_remove_example_of_ended_lab)

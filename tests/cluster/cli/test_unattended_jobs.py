@@ -16,7 +16,7 @@ from fixtures.command_line import invoke
 
 import labkit
 from labkit._internal import paths
-from labkit.clusters import reservation
+from labkit.clusters.reservation import cluster_locks
 from labkit.clusters.system import processes
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined, LoadError
@@ -101,9 +101,11 @@ def test_second_job_waits_for_a_reserved_cluster_and_down_removes_it_only_when_o
     with pytest.raises(BadInput, match="LABKIT_WAIT_S"), run_setup.open_run_and_cluster(JOB):
         pass
     monkeypatch.setenv("LABKIT_WAIT_S", "60")
-    first = reservation.reserve_cluster("embedded", "night")
+    first = cluster_locks.reserve_cluster("embedded", "night")
     first.__enter__()
-    monkeypatch.setattr(reservation, "print_notice", lambda _: threading.Timer(0.5, first.__exit__, [None] * 3).start())
+    monkeypatch.setattr(
+        cluster_locks, "print_notice", lambda _: threading.Timer(0.5, first.__exit__, [None] * 3).start()
+    )
     with run_setup.open_run_and_cluster(JOB) as (_, cluster):
         stopped = Path(str(cluster.primary().control.describe_location()["data_directory"])).parents[1]
 

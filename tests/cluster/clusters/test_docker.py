@@ -16,12 +16,12 @@ from fixtures.command_line import LABKIT
 from fixtures.optional_programs import needs
 
 from labkit._internal import paths
-from labkit.clusters import reservation
 from labkit.clusters.capabilities import CpuLimitable, Isolatable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.docker.container import DATA_DIRECTORY, ContainerServer
 from labkit.clusters.providers.docker.provider import IMAGE_VARIABLE, DockerProvider
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.reservation import disposable_clusters, marker_files
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
 from labkit.kit import up_down
@@ -204,13 +204,13 @@ def test_run_refuses_to_take_ownership_of_user_volumes_whose_containers_were_rem
         docker("rm", "--force", f"{name}-pg1")
         with (
             pytest.raises(ClusterError, match="data of yours"),
-            reservation.lease_disposable_clusters("docker", "run", name),
+            disposable_clusters.lease_disposable_clusters("docker", "run", name),
         ):
             pass
         with cluster_for_run.lease_cluster(
             "docker", ClusterSpec(name=name, replicas=0), "run", stays=False, by_hand=False
         ):
-            assert not reservation.read_run_id_marker("docker", name, "own")
+            assert not marker_files.read_run_id_marker("docker", name, "own")
     finally:
         DockerProvider().down(name, purge=True)
 

@@ -15,9 +15,9 @@ from psycopg.conninfo import conninfo_to_dict
 
 import labkit
 from labkit._internal import paths
-from labkit.clusters import reservation
 from labkit.clusters.providers.embedded import state, stored_locations
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.reservation import marker_files
 from labkit.clusters.system import background_agents, local_ports, processes
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, Declined
@@ -250,7 +250,7 @@ def test_data_outside_a_private_folder_belongs_to_its_creator(home, knows_creato
         assert servers in capsys.readouterr().err
         assert up_down.find_cluster("lab") is None
     with data_in(copy_folder(home, name="of runs")):
-        reservation.write_run_id_marker("embedded", "lab", "own", "earlier")
+        marker_files.write_run_id_marker("embedded", "lab", "own", "earlier")
         with lease_cluster("embedded", ClusterSpec("lab", 0), "next", stays=True, by_hand=False) as recreated:
             assert recreated.primary().sql("SELECT to_regclass('notes') IS NULL").iloc[0, 0]
     assert pids(original) == before

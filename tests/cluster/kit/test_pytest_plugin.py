@@ -16,7 +16,7 @@ from fixtures.process_state import filter_by_command
 
 import labkit
 from labkit._internal import paths
-from labkit.clusters import reservation
+from labkit.clusters.reservation import disposable_clusters
 from labkit.clusters.system import external_commands, processes
 from labkit.clusters.waiting import wait_until
 
@@ -160,8 +160,8 @@ def test_cluster_and_shared_memory_of_a_killed_process_are_removed(empty_data: P
         segment = int(user.stdout.readline())
         assert segment in shared_memory_segments()
         started = psutil.Process(user.pid).children()
-        with reservation.reserve_temporary_cluster(
-            "embedded", reservation.make_temporary_cluster_name()
+        with disposable_clusters.reserve_temporary_cluster(
+            "embedded", disposable_clusters.make_temporary_cluster_name()
         ):  # a concurrent lease must not remove the cluster
             assert all(process.is_running() for process in started)
         if kill_guard:
@@ -170,8 +170,8 @@ def test_cluster_and_shared_memory_of_a_killed_process_are_removed(empty_data: P
         user.kill()
         user.wait()
         if kill_guard:
-            with reservation.reserve_temporary_cluster(
-                "embedded", reservation.make_temporary_cluster_name()
+            with disposable_clusters.reserve_temporary_cluster(
+                "embedded", disposable_clusters.make_temporary_cluster_name()
             ):  # the next lease removes the orphaned cluster
                 pass
         wait_until(lambda: not left_in(empty_data), 60, "the cluster to be gone")

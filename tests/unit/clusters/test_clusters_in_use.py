@@ -10,11 +10,11 @@ from fixtures.command_line import invoke
 
 import labkit
 from labkit._internal import paths
-from labkit.clusters import reservation
 from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.state import ClusterState
-from labkit.clusters.reservation import reserve_cluster
+from labkit.clusters.reservation import cluster_locks, marker_files, teardown_guard
+from labkit.clusters.reservation.cluster_locks import reserve_cluster
 from labkit.errors import ClusterError
 from labkit.managers import manager_record
 from labkit.managers.manager_record import ManagerRecord
@@ -116,12 +116,12 @@ def test_parallel_experiment_must_reserve_all_of_its_clusters() -> None:
 
 def test_cluster_left_by_a_killed_run_is_detected_as_abandoned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
-    with reservation.ensure_teardown_if_killed("embedded", "run-1", "lab"):
-        assert reservation.find_killed_run_of_cluster("embedded", "lab") == "run-1", (
+    with teardown_guard.ensure_teardown_if_killed("embedded", "run-1", "lab"):
+        assert marker_files.find_killed_run_of_cluster("embedded", "lab") == "run-1", (
             "as after SIGKILL: nobody holds the cluster"
         )
-        with reservation.reserve_cluster("embedded", "lab"):
-            assert reservation.find_killed_run_of_cluster("embedded", "lab") == ""
-        reservation.cancel_teardown("embedded", "lab")
-        assert reservation.find_killed_run_of_cluster("embedded", "lab") == ""
-    assert reservation.find_killed_run_of_cluster("embedded", "lab") == ""
+        with cluster_locks.reserve_cluster("embedded", "lab"):
+            assert marker_files.find_killed_run_of_cluster("embedded", "lab") == ""
+        teardown_guard.cancel_teardown("embedded", "lab")
+        assert marker_files.find_killed_run_of_cluster("embedded", "lab") == ""
+    assert marker_files.find_killed_run_of_cluster("embedded", "lab") == ""

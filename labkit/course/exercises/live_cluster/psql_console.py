@@ -14,11 +14,12 @@ from collections.abc import Iterator
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal import interrupts
-from labkit.clusters import providers, reservation
+from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
+from labkit.clusters.reservation import disposable_clusters
 from labkit.clusters.system import binaries
 from labkit.course.exercises.live_cluster.exercise import REPLICAS, LiveClusterExercise
 
@@ -30,8 +31,8 @@ _MAX_OUTPUT_BYTES = 20_000
 @contextlib.contextmanager
 def create_exercise_cluster(exercise: LiveClusterExercise) -> Iterator[Cluster]:
     """Yield a new temporary cluster that is prepared for the exercise. Raises ClusterError."""
-    name = reservation.make_temporary_cluster_name()
-    with reservation.reserve_temporary_cluster(EMBEDDED.name, name):
+    name = disposable_clusters.make_temporary_cluster_name()
+    with disposable_clusters.reserve_temporary_cluster(EMBEDDED.name, name):
         cluster = providers.get_provider(EMBEDDED.name).up(ClusterSpec(name, REPLICAS))
         cluster.wait_streaming()
         exercise.set_up_cluster(cluster)
