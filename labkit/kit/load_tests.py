@@ -49,7 +49,8 @@ from labkit.kit.measuring.live_view import is_in_jupyter
 from labkit.kit.measuring.measured_rounds import plan_rounds
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources
 from labkit.kit.measuring.prepared_load import LoadPlan, PreparedLoad, plan_load, reserve_users_table, start_measurement
-from labkit.kit.measuring.run_setup import LogPosition, read_log_position, run_on_existing_cluster, save_logs
+from labkit.kit.measuring.run_setup import run_on_existing_cluster
+from labkit.kit.measuring.saved_logs import LogPosition, read_log_position, save_logs
 from labkit.kit.option_table import append_option_table
 from labkit.kit.option_types import BackgroundLoadKeywords, Integer, LoadTestKeywords
 from labkit.kit.parameters.offered_load import build_arrival_process

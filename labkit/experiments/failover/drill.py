@@ -92,8 +92,9 @@ class FailoverDrill:
         # Import these here, so that a recorded drill can be shown without psycopg.
         from labkit.clusters.queries import connection_reuse
         from labkit.experiments.failover.trial import FailoverTrialSteps
+        from labkit.experiments.shared.preserved_sync_setting import preserve_sync_replication
         from labkit.kit.measuring.metrics_sampling import sample_all_metrics
-        from labkit.kit.measuring.run_setup import preserve_sync_replication, run_on_cluster_with_generators
+        from labkit.kit.measuring.run_setup import run_on_cluster_with_generators
         from labkit.loadgen.generator.generator_pool import GeneratorPool
 
         if parameters.cluster in _open_drills:

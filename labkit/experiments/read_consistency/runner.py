@@ -26,12 +26,13 @@ from labkit.experiments.read_consistency.parameters import CONTROL_POLICY, ReadC
 from labkit.experiments.read_consistency.sessions import register_table
 from labkit.experiments.read_consistency.sessions.background import run_background_sessions
 from labkit.experiments.read_consistency.sessions.spec import SessionWorkload
+from labkit.experiments.shared.preserved_sync_setting import preserve_sync_replication
 from labkit.experiments.shared.wal_positions import WalPositionRecorder
 from labkit.kit import up_down
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.capacity_checks import check_session_connection_limit
 from labkit.kit.measuring.metrics_sampling import sample_host_cpu
-from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster, preserve_sync_replication
+from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads.script.workload import ScriptWorkload

@@ -20,7 +20,8 @@ from labkit.importers.request_logs.parsed_log import sanitize_name
 from labkit.kit.background_run import BackgroundRun
 from labkit.kit.measuring.live_display import chart_without_load, validate_live
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_all_metrics
-from labkit.kit.measuring.run_setup import read_log_position, run_on_existing_cluster, save_logs
+from labkit.kit.measuring.run_setup import run_on_existing_cluster
+from labkit.kit.measuring.saved_logs import read_log_position, save_logs
 from labkit.kit.parameters.base import param, param_with_new_default
 from labkit.kit.parameters.load_parameters import ReadLoadParameters
 from labkit.kit.parameters.server_parameters import ServerParameters

@@ -4,7 +4,7 @@ import pytest
 
 import labkit
 from labkit.clusters.cluster import Cluster
-from labkit.kit.measuring.run_setup import preserve_sync_replication
+from labkit.experiments.shared.preserved_sync_setting import preserve_sync_replication
 
 NAMES = ["synchronous_standby_names", "synchronous_commit"]
 

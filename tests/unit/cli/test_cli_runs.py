@@ -20,7 +20,7 @@ from labkit.analysis import run_answers
 from labkit.cli import run_list_rows, sample_rows
 from labkit.errors import BadInput, RunNotFound
 from labkit.experiments import catalogue
-from labkit.kit.measuring import run_setup
+from labkit.kit.measuring import run_lookup
 from labkit.results.store import Run, RunStore
 
 pytestmark = pytest.mark.slow
@@ -170,7 +170,7 @@ def test_runs_command_lists_user_runs_before_samples_and_leaves_samples_unmodifi
 def test_unknown_run_error_suggests_runs_of_the_intended_experiment(run: Run) -> None:
     """A notebook intends its own experiment; a command intends the one that the run ID begins with."""
     with pytest.raises(RunNotFound) as refused:
-        run_setup.open_recorded_run(labkit.Failover(run_id="yesterday"))
+        run_lookup.open_recorded_run(labkit.Failover(run_id="yesterday"))
     sample = RunStore(paths.sample_runs_folder()).ids("failover")[-1]
     assert f"sample runs of failover:\n  {sample.split('/')[0]}/" in str(refused.value)
     done = invoke("report", "failover/yesterday")
@@ -180,7 +180,7 @@ def test_unknown_run_error_suggests_runs_of_the_intended_experiment(run: Run) ->
         assert "no run of failover" in said
     assert "`labkit run failover` makes one" in done.output
     with pytest.raises(BadInput, match=r"read-scaling, not.*failover") as other:
-        run_setup.open_recorded_run(labkit.Failover(run_id=run.id))
+        run_lookup.open_recorded_run(labkit.Failover(run_id=run.id))
     assert sample in str(other.value)
 
 
@@ -206,7 +206,7 @@ def test_run_path_resolves_relative_to_the_project_root(
 
 def test_latest_resolves_within_the_requested_experiment(root: Path, run: Run) -> None:
     RunStore(root).create("failover", {})
-    assert run_setup.open_recorded_run(labkit.ReadScaling(run_id="latest")).id == run.id
+    assert run_lookup.open_recorded_run(labkit.ReadScaling(run_id="latest")).id == run.id
 
 
 def test_run_directory_is_accessible_only_to_its_owner(run: Run) -> None:
