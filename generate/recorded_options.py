@@ -3,7 +3,7 @@
 import json
 
 from generate.declarations import load_experiments
-from labkit.kit.arguments import HttpLoadTestOptions, LoadTestOptions
+from labkit.kit.load_options import HttpLoadTestOptions, LoadTestOptions
 from labkit.kit.parameters.base import Parameters, get_option_role
 from labkit.results.recorded_options import OptionRole
 

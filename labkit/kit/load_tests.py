@@ -32,16 +32,11 @@ from labkit.clusters.replication.replica_isolation import is_asynchronous
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, LabkitError, LoadError, WaitTimeout
 from labkit.kit import http_arguments
-from labkit.kit.arguments import (
-    LoadTestOptions,
-    Targets,
-    ValidatedLoadTest,
-    WorkloadArgument,
-    WorkloadOrBackends,
-    validate_load_test,
-)
+from labkit.kit.arguments import ValidatedLoadTest, WorkloadArgument, WorkloadOrBackends, validate_load_test
 from labkit.kit.background_run import BackgroundRun
 from labkit.kit.keyed_writes import prepare_key_logging
+from labkit.kit.load_options import LoadTestOptions
+from labkit.kit.load_targets import Targets
 from labkit.kit.login_renewal import renew_logins
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.interleaved_time_slices import measure_arms

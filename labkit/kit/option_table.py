@@ -5,7 +5,7 @@ import json
 import textwrap
 from collections.abc import Callable, Collection, Sequence
 
-from labkit.kit.arguments import LoadTestOptions
+from labkit.kit.load_options import LoadTestOptions
 
 _LINE_WIDTH = 116
 

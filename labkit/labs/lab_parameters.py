@@ -19,7 +19,6 @@ from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import OfferedProviderName
 from labkit.clusters.system import machine
 from labkit.errors import BadInput, LabkitError
-from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.backend.capacity import MAX_AUTO_USERS
 from labkit.kit.backend.discovery.backend_api import (
     API_PARAMETERS,
@@ -28,6 +27,7 @@ from labkit.kit.backend.discovery.backend_api import (
     find_parameter_problems,
 )
 from labkit.kit.http_api import http
+from labkit.kit.load_options import LoadTestOptions
 from labkit.kit.parameters import notebook_parameters
 from labkit.kit.parameters.base import AUTO, Parameters, param, param_with_new_default
 from labkit.kit.parameters.offered_load import OfferedLoadParameters

@@ -8,7 +8,7 @@ from typing import Any
 
 from labkit.analysis.frames import compared_loads
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
-from labkit.kit.arguments import LoadTestOptions
+from labkit.kit.load_options import LoadTestOptions
 from labkit.kit.parameters.paired_rounds import MIN_ROUND_S
 from labkit.loadgen.generator.interleaving import MAX_SERVICE_TIME_S
 from labkit.results.store import Run

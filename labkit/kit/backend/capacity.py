@@ -8,10 +8,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
 
-from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.backend.probe import Probe, run_probe
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.http_arguments import MAX_SETTLING_S, choose_settling_s
+from labkit.kit.load_options import LoadTestOptions
 from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
 from labkit.results.store import Run
 

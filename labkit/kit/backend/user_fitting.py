@@ -14,10 +14,10 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput, ClusterError, Declined
-from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.backend import capacity, failed_requests, waiting
 from labkit.kit.backend.probe import NO_RESPONSE, Probe, run_probe
 from labkit.kit.http_api import ApiRequest
+from labkit.kit.load_options import LoadTestOptions
 from labkit.kit.parameters.base import AUTO
 
 _CONNECTIONS = "SELECT count(*) FROM pg_stat_activity WHERE datid IS NOT NULL AND usesysid IS NOT NULL"

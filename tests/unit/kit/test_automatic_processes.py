@@ -7,7 +7,7 @@ import pytest
 
 import labkit
 from labkit.clusters.system import resource_limits
-from labkit.kit.arguments import HttpLoadTestOptions, LoadTestOptions
+from labkit.kit.load_options import HttpLoadTestOptions, LoadTestOptions
 from labkit.labs.lab_parameters import ReadReplicasLab
 
 AUTO = {"processes": "auto"}

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import get_args, get_type_hints
 
 import labkit
-from labkit.kit.arguments import LoadTestOptions
+from labkit.kit.load_options import LoadTestOptions
 from labkit.kit.option_types import BackgroundLoadKeywords, LoadTestKeywords
 from labkit.results.analysis_methods import PlotSelection
 
