@@ -8,7 +8,7 @@ import click
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal import files, paths
-from labkit.cli.clusters import add_cluster_options, require_cluster
+from labkit.cli.cluster_options import add_cluster_options, require_cluster
 from labkit.clusters.node import SCRAM
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import ClusterError

@@ -3,7 +3,7 @@
 import click
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.cli.clusters import add_cluster_options, require_cluster, reserve_existing_cluster
+from labkit.cli.cluster_options import add_cluster_options, require_cluster, reserve_existing_cluster
 from labkit.cli.options import as_json_option, print_result
 
 

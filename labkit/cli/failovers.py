@@ -10,7 +10,7 @@ import click
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import DEFAULT_PROVIDER, make_text_remedy
 from labkit.cli import error_text, manager_status
-from labkit.cli.clusters import add_cluster_options, cluster_name_option, reserve_existing_cluster
+from labkit.cli.cluster_options import add_cluster_options, cluster_name_option, reserve_existing_cluster
 from labkit.cli.options import as_json_option, print_result
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster

@@ -10,7 +10,7 @@ COMMAND_GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Get started": {
         "lab": ("jupyter_lab", "Open the labs and lessons in JupyterLab."),
         "playground": ("playground_command", "Crash and fail over three real servers in the browser."),
-        "doctor": ("clusters", "Check that this machine can run labkit."),
+        "doctor": ("doctor_command", "Check that this machine can run labkit."),
     },
     "Measure, and read the results": {
         "run": ("run_command", "Run an experiment and write its report."),

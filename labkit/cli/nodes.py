@@ -9,7 +9,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.remedies import Remedy
-from labkit.cli.clusters import add_cluster_options, require_cluster, reserve_existing_cluster
+from labkit.cli.cluster_options import add_cluster_options, require_cluster, reserve_existing_cluster
 from labkit.cli.failovers import confirm_discarding_commits
 from labkit.clusters.capabilities import SupportsReplicaRebuild
 from labkit.clusters.cluster import Cluster

@@ -8,7 +8,7 @@ import click
 from labkit._internal import names
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import Remedy
-from labkit.cli.clusters import add_cluster_options, require_cluster
+from labkit.cli.cluster_options import add_cluster_options, require_cluster
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError

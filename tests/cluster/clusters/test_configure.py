@@ -9,7 +9,7 @@ from fixtures.clusters import MakeCluster
 from psycopg.conninfo import conninfo_to_dict
 
 import labkit
-from labkit.cli.clusters import read_cluster_status
+from labkit.cli.cluster_status import read_cluster_status
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node

@@ -6,7 +6,7 @@ import pytest
 
 import labkit
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.cli.clusters import read_cluster_status
+from labkit.cli.cluster_status import read_cluster_status
 from labkit.clusters.operation_events import listen_for_operations
 from labkit.clusters.replication import disconnection, sync_replication
 from labkit.clusters.waiting import wait_until

@@ -3,7 +3,7 @@
 import pytest
 
 import labkit
-from labkit.cli.clusters import read_cluster_status
+from labkit.cli.cluster_status import read_cluster_status
 from labkit.clusters.queries.connection_reuse import reuse_connections
 
 SHADOW_CATALOG = """

@@ -10,7 +10,8 @@ import labkit
 from labkit import frames
 from labkit.analysis.frames import node_outages
 from labkit.analysis.html_charts.over_time import over_time
-from labkit.cli.clusters import _format_cluster_status, _read_status_to_print, read_cluster_status
+from labkit.cli.cluster_status import read_cluster_status, read_status_to_print
+from labkit.cli.cluster_status_text import format_cluster_status
 from labkit.clusters import sql
 from labkit.clusters.logs import node_log
 from labkit.clusters.waiting import wait_until
@@ -96,9 +97,9 @@ def test_a_cascade_is_healthy_and_lags_behind_the_primary(make_cluster):
 
 
 def list_subscription_errors(cluster):
-    status = _read_status_to_print(cluster, with_notes=True)
+    status = read_status_to_print(cluster, with_notes=True)
     assert status["problem"] is None
-    return [line for line in _format_cluster_status([status]) if "subscription " in line]
+    return [line for line in format_cluster_status([status]) if "subscription " in line]
 
 
 def test_a_subscriber_lags_from_a_conflict_on_and_is_never_a_primary(make_cluster):
@@ -140,7 +141,7 @@ def test_a_subscriber_lags_from_a_conflict_on_and_is_never_a_primary(make_cluste
     assert '"notes"' in line
     assert "duplicate key" in line or "insert_exists" in line  # the latter since PostgreSQL 18
     with patch.object(node_log, "read_raw_tail") as read_log:
-        assert "notes" not in _read_status_to_print(cluster, with_notes=False)
+        assert "notes" not in read_status_to_print(cluster, with_notes=False)
     read_log.assert_not_called()
     subscriber.sql("ALTER SUBSCRIPTION notes DISABLE")
     assert list_subscription_errors(cluster) == []
@@ -171,7 +172,7 @@ def test_an_external_subscriber_is_in_lag_status_and_plots_under_the_name_of_its
     status = read_cluster_status(cluster)
     (later,) = status["external_subscribers"]
     assert (later["name"], later["state"], status["problem"]) == ("slot far", "disconnected", None)
-    assert any("slot far" in line and f"{later['lag_bytes']:,}" in line for line in _format_cluster_status([status]))
+    assert any("slot far" in line and f"{later['lag_bytes']:,}" in line for line in format_cluster_status([status]))
     figure = run.plot("lag")
     pyplot.close(figure)
     assert [line.get_label() for line in figure.axes[0].lines] == ["slot far"]

@@ -4,7 +4,7 @@ import time
 
 import labkit
 from labkit import frames
-from labkit.cli.clusters import read_cluster_status
+from labkit.cli.cluster_status import read_cluster_status
 from labkit.clusters.waiting import wait_until
 
 
