@@ -16,6 +16,7 @@ from .analysis.run_comparison import compare as compare
 from .analysis.run_methods import headline as headline
 from .analysis.statistics.bottleneck import bottleneck as bottleneck
 from .analysis.statistics.bottleneck import interventions as interventions
+from .analysis.thresholds.run_checks import expect as expect
 from .cli.python_api import command as command
 from .clusters.cluster import Cluster as Cluster
 from .clusters.node import Node as Node
@@ -67,7 +68,6 @@ from .experiments.service.parameters import ThroughAService as ThroughAService
 from .experiments.service.runner import through_a_service as through_a_service
 from .experiments.streaming_replication.parameters import StreamingReplication as StreamingReplication
 from .experiments.streaming_replication.runner import streaming_replication as streaming_replication
-from .experiments.threshold_checks import expect as expect
 from .failover import FailoverSteps as FailoverSteps
 from .failover import Policy as Policy
 from .failover import Refused as Refused

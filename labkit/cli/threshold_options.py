@@ -40,10 +40,10 @@ class ThresholdOptions:
 
     def validate(self, runs: Sequence[Run], against: Sequence[Run] = ()) -> None:
         """Raise BadInput listing every invalid option, and every --expect threshold that does not apply to `runs`."""
-        from labkit.experiments import threshold_checks
+        from labkit.analysis.thresholds import run_checks
 
         inapplicable = (
-            threshold_checks.find_threshold_problems_in_runs(self.thresholds, runs, against) if self.thresholds else []
+            run_checks.find_threshold_problems_in_runs(self.thresholds, runs, against) if self.thresholds else []
         )
         if problems := [*self.problems, *inapplicable]:
             raise BadInput(problems, subject="command")
