@@ -66,7 +66,7 @@ def test_playground_stops_on_a_new_playground_a_measurement_or_kernel_death():
         kernel.shell_channel.send(kernel.session.msg("comm_msg", {"comm_id": widget, "data": click}))
         until(kernel, "comm_msg", lambda message: "pg1 is dead" in story_of(message))
 
-        kernel.execute("from labkit._internal import running_demos\nrunning_demos.stop_all_tasks()\nprint('quiet')")
+        kernel.execute("from labkit.kit.measuring import running_demos\nrunning_demos.stop_all_tasks()\nprint('quiet')")
         ended = until(kernel, "comm_msg", lambda message: message["data"].get("state", {}).get("ended"))
         assert "measurement" in ended["data"]["state"]["ended"]
         until(kernel, "stream", bool)

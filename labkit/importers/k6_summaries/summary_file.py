@@ -2,7 +2,7 @@
 
 It reads the output of `--summary-export`, the data passed to `handleSummary`, and the form that both take with
 `--new-machine-readable-summary` (k6 1.5; internal/lib/summary/machine_readable.go). labkit itself writes the
-`handleSummary` form, in labkit/analysis/export.py. k6_printed_summary.py parses the printed form.
+`handleSummary` form, in labkit/analysis/export.py. printed_summary.py parses the printed form.
 
 Times in JSON are in milliseconds, whatever `summaryTimeUnit` is. See "Custom summary" at https://grafana.com/docs/k6.
 """

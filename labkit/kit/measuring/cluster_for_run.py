@@ -1,7 +1,7 @@
 """Starts a reserved cluster for a run, and stops it afterwards.
 
 A crashed run may leave its cluster broken, so the next run recreates the cluster unless it may hold the user's data.
-`clusters/reservation.py` describes the marker files that record this.
+`clusters/reservation/` describes the marker files that record this.
 """
 
 import contextlib
