@@ -219,7 +219,8 @@ def test_cluster_is_deleted_at_once_without_a_guard_and_stays_after_down(start_k
     kernel.run(START)
     no_guard = """
 from unittest import mock
-with mock.patch("labkit.clusters.reservation.teardown_guard.start_guard", side_effect=BlockingIOError(11, "cannot fork")):
+start_guard = "labkit.clusters.reservation.teardown_guard.start_guard"
+with mock.patch(start_guard, side_effect=BlockingIOError(11, "cannot fork")):
     job.clean_up()
 job.finish()
 """

@@ -19,9 +19,9 @@ from labkit.clusters.waiting import wait_until
 SETUP = """
 import contextlib, io, logging, sys
 from concurrent.futures import ThreadPoolExecutor
-from labkit._internal import progress
-from labkit._internal.progress import log, log_notice, print_notice
-progress.DELAY_S = 0
+from labkit._internal import notices, progress, progress_displays
+from labkit._internal.notices import log, log_notice, print_notice
+progress_displays.DELAY_S = 0
 """
 REMAINING_TEXT = {
     SETUP: "",
@@ -88,7 +88,7 @@ def test_notices_are_recorded_invisibly_under_papermill(tmp_path):
 def test_notices_and_prompts_are_recorded_invisibly_in_jupyterlab(browser, tmp_path):
     expected = REMAINING_TEXT | {
         "print('5 %', end='\\r', flush=True); print_notice('notice'); print('mine')": "mine\n",
-        "print('Kill 1'); progress.wait_for_enter('Kill '); print('Kill 2')": "Kill 1\nKill 2\n",
+        "print('Kill 1'); notices.wait_for_enter('Kill '); print('Kill 2')": "Kill 1\nKill 2\n",
     }
     with launch_jupyterlab(browser, tmp_path) as lab:
         write_notebook(expected, file := lab.notebooks / "notices.ipynb")

@@ -9,7 +9,8 @@ from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.shared.bottleneck_interventions import rerun_with_one_factor_changed
 from labkit.kit.measuring.measured_rounds import measure_rounds, plan_rounds
 from labkit.kit.measuring.prepared_load import prepare_read_load
-from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.measuring.run_lookup import open_recorded_run
+from labkit.kit.measuring.run_setup import open_run_and_cluster
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.results.store import Run
 

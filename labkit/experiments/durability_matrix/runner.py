@@ -13,7 +13,8 @@ from labkit.experiments.failover.trial import FailoverTrialSettings, run_trial
 from labkit.failover import Policy
 from labkit.kit.measuring.metrics_sampling import sample_host_cpu
 from labkit.kit.measuring.run_lifecycle import open_interrupted_run
-from labkit.kit.measuring.run_setup import open_recorded_run, run_on_fresh_clusters
+from labkit.kit.measuring.run_lookup import open_recorded_run
+from labkit.kit.measuring.run_setup import run_on_fresh_clusters
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.results.store import Run
 

@@ -28,7 +28,8 @@ from labkit.experiments.managed_failover.parameters import EXTERNAL_MANAGER, Man
 from labkit.experiments.managed_failover.trial import ManagedFailoverTrial
 from labkit.kit.measuring.metrics_sampling import sample_host_cpu
 from labkit.kit.measuring.run_lifecycle import open_interrupted_run
-from labkit.kit.measuring.run_setup import open_recorded_run, open_run_with_cluster_factory
+from labkit.kit.measuring.run_lookup import open_recorded_run
+from labkit.kit.measuring.run_setup import open_run_with_cluster_factory
 from labkit.kit.measuring.saved_logs import save_logs
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.managers.managed_cluster import ManagedCluster, ManagedClusterSpec

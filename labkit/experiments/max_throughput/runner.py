@@ -9,7 +9,8 @@ from labkit._internal.number_formatting import format_number
 from labkit._internal.percentiles import percentile
 from labkit.experiments.max_throughput.parameters import MaxThroughput
 from labkit.kit.measuring.prepared_load import prepare_read_load
-from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.measuring.run_lookup import open_recorded_run
+from labkit.kit.measuring.run_setup import open_run_and_cluster
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock, read_latencies_ms
 from labkit.results.checkers import offered_load

@@ -10,7 +10,8 @@ from labkit.clusters import fault_injection
 from labkit.clusters.node import Node
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
 from labkit.kit.measuring.prepared_load import prepare_read_load
-from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.measuring.run_lookup import open_recorded_run
+from labkit.kit.measuring.run_setup import open_run_and_cluster
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock

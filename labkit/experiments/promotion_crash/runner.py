@@ -22,7 +22,8 @@ from labkit.clusters.replication import promotion
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.promotion_crash.parameters import CAUSES, PromotionCrash
-from labkit.kit.measuring.run_setup import open_recorded_run, run_on_fresh_clusters
+from labkit.kit.measuring.run_lookup import open_recorded_run
+from labkit.kit.measuring.run_setup import run_on_fresh_clusters
 from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 from labkit.results.store import Run
 

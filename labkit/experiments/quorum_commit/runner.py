@@ -16,7 +16,8 @@ from labkit.clusters.waiting import wait_until
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.shared.preserved_sync_setting import preserve_sync_replication
 from labkit.kit.measuring.metrics_sampling import sample_host_cpu
-from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.measuring.run_lookup import open_recorded_run
+from labkit.kit.measuring.run_setup import open_run_and_cluster
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool

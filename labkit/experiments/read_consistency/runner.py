@@ -32,7 +32,8 @@ from labkit.kit import up_down
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.capacity_checks import check_session_connection_limit
 from labkit.kit.measuring.metrics_sampling import sample_host_cpu
-from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.measuring.run_lookup import open_recorded_run
+from labkit.kit.measuring.run_setup import open_run_and_cluster
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads.script.workload import ScriptWorkload

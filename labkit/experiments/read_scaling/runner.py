@@ -24,7 +24,7 @@ from labkit.kit.measuring.interleaved_time_slices import (
 )
 from labkit.kit.measuring.measured_rounds import measure_rounds_incrementally, plan_rounds
 from labkit.kit.measuring.prepared_load import PreparedLoad, open_cluster_and_prepare_load
-from labkit.kit.measuring.run_setup import open_recorded_run
+from labkit.kit.measuring.run_lookup import open_recorded_run
 from labkit.kit.parameters.offered_load import build_arrival_process
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider, count_responses
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS

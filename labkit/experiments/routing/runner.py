@@ -27,7 +27,8 @@ from labkit.experiments.shared.policy_benchmark import measure_node_selection_co
 from labkit.kit import up_down
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_host_cpu
 from labkit.kit.measuring.prepared_load import CATCHUP_TIMEOUT_S, PreparedLoad, prepare_read_load
-from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.measuring.run_lookup import open_recorded_run
+from labkit.kit.measuring.run_setup import open_run_and_cluster
 from labkit.kit.measuring.saved_logs import save_logs
 from labkit.kit.measuring.user_scripts import create_tables
 from labkit.loadgen import dataset

@@ -17,7 +17,8 @@ from labkit.kit.measuring.interleaved_time_slices import compare_throughput_sepa
 from labkit.kit.measuring.measured_rounds import measure_rounds
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources
 from labkit.kit.measuring.prepared_load import prepare_read_load
-from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.measuring.run_lookup import open_recorded_run
+from labkit.kit.measuring.run_setup import open_run_and_cluster
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock

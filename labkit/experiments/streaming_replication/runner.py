@@ -23,7 +23,8 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
 from labkit.kit.measuring.metrics_sampling import sample_host_cpu
-from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.measuring.run_lookup import open_recorded_run
+from labkit.kit.measuring.run_setup import open_run_and_cluster
 from labkit.results.schema import StreamingReplicationBlock
 from labkit.results.schema.events import (
     CommitLatencies,

@@ -8,7 +8,7 @@ import psutil
 import pytest
 from fixtures.process_state import interrupt_process_start, is_gone
 
-from labkit._internal import progress
+from labkit._internal import notebook_context
 from labkit.clusters.providers.embedded import creation
 from labkit.clusters.system import processes, procfs, server_account
 from labkit.clusters.waiting import wait_until
@@ -64,7 +64,7 @@ def test_search_of_a_folder_skips_other_processes_whose_command_line_macos_denie
 
 
 def test_program_started_in_a_kernel_is_no_descendant_and_is_reaped(tmp_path, monkeypatch):
-    monkeypatch.setattr(progress, "get_kernel_shell", object)
+    monkeypatch.setattr(notebook_context, "get_kernel_shell", object)
     account, log = server_account.get_current_account(), tmp_path / "log"
     with pytest.raises(FileNotFoundError):
         processes.launch_detached([str(tmp_path / "absent")], account, log, tmp_path)

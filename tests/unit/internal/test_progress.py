@@ -11,7 +11,7 @@ import nbformat
 import pytest
 from fixtures.kernel_sockets import list_papermill_arguments
 
-from labkit._internal import progress
+from labkit._internal import progress, progress_displays
 from labkit._internal.progress import Progress
 
 pytestmark = pytest.mark.slow
@@ -27,11 +27,11 @@ class Terminal(io.StringIO):
 def test_bar_appears_after_its_delay_with_label_and_unit(monkeypatch):
     terminal = Terminal()
     monkeypatch.setattr(sys, "stderr", terminal)
-    monkeypatch.setattr(progress, "DELAY_S", 3600)
+    monkeypatch.setattr(progress_displays, "DELAY_S", 3600)
     with Progress("seeding", 10, "users") as bar:
         bar.update(5)
     assert "seeding" not in terminal.getvalue()
-    monkeypatch.setattr(progress, "DELAY_S", 0)
+    monkeypatch.setattr(progress_displays, "DELAY_S", 0)
     with Progress("seeding", 10, "users") as bar:
         bar.update(5)
         assert "seeding" in terminal.getvalue()
@@ -40,7 +40,7 @@ def test_bar_appears_after_its_delay_with_label_and_unit(monkeypatch):
 
 def test_bar_shows_whole_seconds_and_always_a_total(monkeypatch):
     """The total grows when a search takes longer than estimated."""
-    monkeypatch.setattr(progress, "DELAY_S", 0)
+    monkeypatch.setattr(progress_displays, "DELAY_S", 0)
     terminal = Terminal()
     monkeypatch.setattr(sys, "stderr", terminal)
     with Progress("measuring", 36.0, "s") as bar:
@@ -62,7 +62,7 @@ def test_cli_and_load_generator_import_no_heavy_libraries(module):
 
 
 def test_finished_bar_reaches_100_percent_and_interrupted_bar_does_not(monkeypatch):
-    monkeypatch.setattr(progress, "DELAY_S", 0)
+    monkeypatch.setattr(progress_displays, "DELAY_S", 0)
     monkeypatch.setattr(sys, "stderr", terminal := Terminal())
     with pytest.raises(KeyboardInterrupt), Progress("measuring", 36.0, "s"):
         raise KeyboardInterrupt
@@ -89,7 +89,7 @@ def lines(monkeypatch):
 
 def test_notebook_announces_a_longer_time_if_work_is_added_or_takes_longer(lines, monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: 0.0)
-    monkeypatch.setattr(progress, "time", clock)
+    monkeypatch.setattr(progress_displays, "time", clock)
     with Progress("measuring", 11, "s") as bar:
         clock.monotonic = lambda: 1.0
         bar.add_to_total(-11)  # a load replaces its estimate in two steps
@@ -117,11 +117,11 @@ def test_notebook_shows_the_current_task_immediately_and_then_its_outcome(lines)
 
 def test_redirected_output_gets_a_few_lines_for_the_outermost_long_task(monkeypatch):
     monkeypatch.setattr(sys, "stderr", log := io.StringIO())
-    monkeypatch.setattr(progress, "DELAY_S", 3600)
+    monkeypatch.setattr(progress_displays, "DELAY_S", 3600)
     with Progress("reading", 2, "runs") as bar:
         bar.update(1)
-    monkeypatch.setattr(progress, "DELAY_S", 0)
-    monkeypatch.setattr(progress, "_MIN_LINE_INTERVAL_S", 0)
+    monkeypatch.setattr(progress_displays, "DELAY_S", 0)
+    monkeypatch.setattr(progress_displays, "_MIN_LINE_INTERVAL_S", 0)
     with Progress("measuring", 240.0, "s") as bar:
         for done in range(0, 240, 4):
             with Progress("seeding", 10, "users") as inner:
@@ -134,7 +134,7 @@ def test_redirected_output_gets_a_few_lines_for_the_outermost_long_task(monkeypa
 def test_notice_under_papermill_appears_in_the_job_log_and_the_notebook(tmp_path, monkeypatch) -> None:
     monkeypatch.delenv("PYTEST_CURRENT_TEST")  # with it, ipykernel's streams have no descriptor
     cell = nbformat.v4.new_code_cell(
-        "from labkit._internal.progress import print_notice\nprint_notice('waiting for the cluster')"
+        "from labkit._internal.notices import print_notice\nprint_notice('waiting for the cluster')"
     )
     nbformat.write(nbformat.v4.new_notebook(cells=[cell]), job := tmp_path / "job.ipynb")
     words = [sys.executable, *list_papermill_arguments(), job, job, "-k", "python3", "-l", "python"]
