@@ -1,20 +1,16 @@
 """`labkit.up` and `labkit.down`: start and stop the user's clusters, with or without an HA manager."""
 
-import contextlib
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Protocol, runtime_checkable
 
-from labkit import managers
 from labkit._internal import names, paths
-from labkit._internal.numpy_values import unwrap_numpy
-from labkit._internal.remedies import Remedy, make_text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.embedded.state import ClusterState
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import COMPOSE, DOCKER, EMBEDDED, ProviderName
 from labkit.clusters.queries import app_privileges
@@ -27,12 +23,9 @@ from labkit.clusters.reservation.marker_files import (
     was_started_by_user,
 )
 from labkit.clusters.reservation.teardown_guard import cancel_teardown
-from labkit.clusters.system import background_agents, local_ports, private_folders
-from labkit.errors import BadInput, ClusterError, Declined
-from labkit.managers import manager_record as record
-from labkit.managers.managed_cluster import ManagedClusterSpec
-from labkit.managers.manager_metadata import DEFAULT_PRESET, MANAGER_DECLARATIONS
-from labkit.managers.manager_record import ManagerRecord
+from labkit.clusters.system import private_folders
+from labkit.errors import BadInput, Declined
+from labkit.kit import managed_clusters
 
 
 def up(
@@ -81,7 +74,7 @@ def up(
     Raises BadInput for invalid arguments, ClusterError if the cluster cannot be started, or ProviderUnavailable if this
     machine cannot run servers or lacks the manager.
     """
-    cluster_provider, manager_record = providers.get_provider(provider), None
+    cluster_provider = providers.get_provider(provider)
     node_memory = _check_node_memory(node_memory, provider)
     requested = ClusterSpec(name, _count_replicas(replicas), base_port, settings, makes_tables, seeds, node_memory)
     requested = replace(requested, keeps_nodes=replicas is None)
@@ -91,62 +84,24 @@ def up(
         cancel_teardown(cluster_provider.declaration.name, name)
         claim_lab_cluster(cluster_provider.declaration.name, name)
     relocate_if_moved(name, provider)
-    if provider == EMBEDDED.name:
-        manager_record = record.read(name)
-    if manager_record is None and manager is None:
-        manager_options = {"preset": preset, "timings": timings, "stores": stores}
-        if problems := [
-            f"{option}: this option requires a manager"
-            for option, value in manager_options.items()
-            if value is not None
-        ]:
-            raise BadInput(problems, remedy=make_text_remedy("specify one with `manager`"))
-        cluster = cluster_provider.up(requested)
-        mark_as_user_owned(cluster.provider, name)
-        if cluster_provider.declaration.owns_servers:
-            app_privileges.upgrade_older_cluster(cluster)
-        return cluster
-    if provider != EMBEDDED.name:
-        raise BadInput(f"manager: {manager} can manage only clusters of provider {EMBEDDED.name}, not of {provider}")
-    if base_port:
-        remedy = make_text_remedy("start the cluster on that port without a manager first, then add the manager")
-        raise BadInput("base_port: a manager keeps the ports that a cluster has", remedy=remedy)
-    if manager_record and manager not in (None, manager_record.manager):
-        raise ClusterError(
-            f"cluster {name} has a manager already: {MANAGER_DECLARATIONS[manager_record.manager].title}",
-            remedy=[
-                make_text_remedy("choose another name"),
-                Remedy("recreate", "deletes its data", name=name, manager=manager),
-            ],
-        )
-    chosen_manager = managers.get_manager(manager_record.manager if manager_record else str(manager))
-    cluster_state = state.read_cluster_state(paths.clusters_folder(), name)
-    if added := [node.name for node in cluster_state.nodes if node.added] if cluster_state else []:
-        raise Declined(
-            f"cluster {name} has added nodes ({', '.join(added)}), which an HA manager cannot take over",
-            remedy=[
-                make_text_remedy("remove them with `cluster.remove_node`"),
-                make_text_remedy("choose another name"),
-            ],
-        )
-    spec = _build_current_cluster_spec(requested, manager_record, cluster_state)
-    if preset is not None:
-        spec = replace(spec, preset=preset, timings={})
-    if timings is not None:
-        spec = replace(spec, timings={key: unwrap_numpy(value) for key, value in dict(timings).items()})
-    if stores is not None:
-        spec = replace(spec, stores=unwrap_numpy(stores))
-    if settings is not None:
-        spec = replace(spec, settings={key: unwrap_numpy(value) for key, value in dict(settings).items()})
-    for agent in background_agents.find_agents(cluster_state.servers) if cluster_state else []:
-        # Resume the HA manager's paused processes. They count as running, so `up` would wait for them in vain.
-        agent.resume()
-    # Putting a cluster under an HA manager restarts its servers, so reserve the cluster: an experiment may be using it.
-    # A cluster that already has its manager needs no reservation.
-    reservation = contextlib.nullcontext() if manager_record else reserve_cluster(EMBEDDED.name, name)
-    with reservation, local_ports.hold_chosen_ports():
-        mark_as_user_owned(EMBEDDED.name, name)
-        return chosen_manager.up(spec)
+    if manager is not None or (provider == EMBEDDED.name and managed_clusters.has_manager(name)):
+        if provider != EMBEDDED.name:
+            raise BadInput(
+                f"manager: {manager} can manage only clusters of provider {EMBEDDED.name}, not of {provider}"
+            )
+        return managed_clusters.start_managed_cluster(requested, manager, preset, timings, stores)
+    _check_no_manager_options(preset=preset, timings=timings, stores=stores)
+    cluster = cluster_provider.up(requested)
+    mark_as_user_owned(cluster.provider, name)
+    if cluster_provider.declaration.owns_servers:
+        app_privileges.upgrade_older_cluster(cluster)
+    return cluster
+
+
+def _check_no_manager_options(**options: object) -> None:
+    problems = [f"{option}: this option requires a manager" for option, value in options.items() if value is not None]
+    if problems:
+        raise BadInput(problems, remedy=make_text_remedy("specify one with `manager`"))
 
 
 def _count_replicas(given: int | None) -> int:
@@ -168,25 +123,6 @@ def relocate_if_moved(name: str, provider: str) -> None:
         EmbeddedProvider().relocate_if_moved(name, may_stop_servers=True)
 
 
-def _build_current_cluster_spec(
-    requested: ClusterSpec, manager_record: ManagerRecord | None, cluster_state: ClusterState | None
-) -> ManagedClusterSpec:
-    """Return a cluster's current specification, but with the requested number of replicas."""
-    spec = ManagedClusterSpec(requested.name, requested.replicas, preset=DEFAULT_PRESET)
-    if cluster_state:
-        replicas = requested.adapt_to_existing_nodes(cluster_state.ready_member_names).replicas
-        spec = replace(spec, replicas=replicas, settings=cluster_state.settings)
-    if manager_record is None:
-        return spec
-    return replace(
-        spec,
-        preset=manager_record.preset,
-        timings=manager_record.timings,
-        stores=manager_record.stores,
-        links=manager_record.links,
-    )
-
-
 def find_cluster(name: str = "lab", *, provider: str = EMBEDDED.name) -> Cluster | None:
     """Return the cluster, running or not, or None if it does not exist. With a manager, it is a ManagedCluster.
 
@@ -195,7 +131,7 @@ def find_cluster(name: str = "lab", *, provider: str = EMBEDDED.name) -> Cluster
     existing = providers.get_provider(provider).find(name)
     if existing is None or provider != EMBEDDED.name:
         return existing
-    return managers.find_managed_cluster(name) or existing
+    return managed_clusters.find_managed_cluster(name) or existing
 
 
 def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = False) -> None:

@@ -1,4 +1,4 @@
-"""High-availability managers, which watch a cluster and fail it over: Patroni, pg_auto_failover, repmgr and labkit's.
+"""Extra: HA managers, which watch a cluster and fail it over: Patroni, pg_auto_failover, repmgr and labkit's.
 
 Each manager has a subpackage. The modules here hold the shared code: each manager's description and timing presets,
 adoption (putting an existing embedded cluster under a manager), and fault injection.

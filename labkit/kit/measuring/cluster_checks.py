@@ -5,9 +5,8 @@ from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.replication import topology
 from labkit.errors import BadInput, Declined
-from labkit.kit import up_down
+from labkit.kit import managed_clusters, up_down
 from labkit.kit.parameters.server_parameters import ServerParameters
-from labkit.managers.managed_cluster import ManagedCluster
 
 
 def check_no_ha_manager_interferes(p: ServerParameters) -> None:
@@ -16,9 +15,9 @@ def check_no_ha_manager_interferes(p: ServerParameters) -> None:
     Experiments that stop no server can use a managed cluster.
     """
     cluster = up_down.find_cluster(p.cluster, provider=p.provider) if p.required_capabilities() else None
-    if isinstance(cluster, ManagedCluster):
+    if manager := managed_clusters.get_manager_title(cluster):
         needs = ", ".join(p.required_capabilities().values())
-        reason = f"cluster: {cluster.title} manages {p.cluster} and would react when the run stops servers ({needs})"
+        reason = f"cluster: {manager} manages {p.cluster} and would react when the run stops servers ({needs})"
         raise BadInput(reason, remedy=make_text_remedy("choose another cluster with the parameter `cluster`"))
 
 

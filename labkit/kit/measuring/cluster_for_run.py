@@ -24,8 +24,7 @@ from labkit.clusters.reservation.marker_files import (
 from labkit.clusters.reservation.teardown_guard import ensure_teardown_if_killed
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError
 from labkit.failover.progress_journal import describe_unfinished_operation
-from labkit.kit import up_down
-from labkit.managers.managed_cluster import ManagedCluster
+from labkit.kit import managed_clusters, up_down
 
 
 @contextlib.contextmanager
@@ -101,7 +100,7 @@ def _start_or_recreate_cluster(provider: ProviderName, spec: ClusterSpec, run: s
                 f"Run {last_run} did not finish. You have used cluster {name}, so it is not recreated.", in_hand_in=True
             )
     existing = up_down.find_cluster(name, provider=provider)
-    if isinstance(existing, ManagedCluster):
+    if managed_clusters.get_manager_title(existing):
         return up_down.up(name, spec.replicas, provider=provider)
     # `existing is None` does not mean that the cluster is new: a Docker cluster may have data but no containers.
     if is_new := name not in cluster_provider.list_cluster_names():

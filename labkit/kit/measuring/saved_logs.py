@@ -10,7 +10,7 @@ from labkit._internal.log_values import omit_values_from_log
 from labkit._internal.secret_masking import redact_passwords
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.logs import node_log
-from labkit.managers.managed_cluster import ManagedCluster
+from labkit.kit import managed_clusters
 from labkit.metrics.log_recorder import has_terse_logs
 from labkit.results.store import Run
 
@@ -60,9 +60,7 @@ def save_logs(
 
 def _find_log_files(cluster: Cluster) -> dict[str, Path]:
     log_files = {node.name: node_log.find_log_file(node) for node in cluster.nodes}
-    if isinstance(cluster, ManagedCluster):
-        log_files |= {f"{name}-{agent.name}": agent.log_file for name, agent in cluster.agents.items()}
-        log_files |= {store.name: store.log_file for store in cluster.stores}
+    log_files |= managed_clusters.list_manager_log_files(cluster)
     return {name: file for name, file in log_files.items() if file and file.exists()}
 
 
