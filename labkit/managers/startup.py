@@ -30,7 +30,7 @@ def start_managed_cluster(
     timings: Mapping[str, int] | None,
     stores: int | None,
 ) -> Cluster:
-    """Start an embedded cluster under `manager`, or under the one that it has. An option that is None stays as it is."""
+    """Start an embedded cluster under `manager`, or under the one that it has. An option of None stays as it is."""
     name = requested.name
     if requested.base_port:
         remedy = make_text_remedy("start the cluster on that port without a manager first, then add the manager")
