@@ -14,10 +14,22 @@ README, RESULTS, EXAMPLE_REPORT = (
     for name in ("README.md", "docs/results.md", "docs/example_report/README.md")
 )
 
+QUOTED_ROWS = {
+    result_tables.service_table: ("without the service", "with two replicas"),
+    result_tables.wait_for_lsn_table: ("`remote-apply`", "`wait-for-lsn`", "`token-wait`"),
+}
+"""The tables that the page does not show, and the rows whose first figure it quotes."""
 
-@pytest.mark.parametrize("table", result_tables.TABLES)
+
+@pytest.mark.parametrize("table", [table for table in result_tables.TABLES if table not in QUOTED_ROWS])
 def test_published_table_matches_the_reference_data(table):
     assert table() in RESULTS
+
+
+@pytest.mark.parametrize("table", QUOTED_ROWS)
+def test_quoted_figures_match_the_reference_data(table):
+    first_figures = dict(re.findall(r"(?m)^\| (.*?) \| (.*?) \|", table()))  # | label | first figure | …
+    assert [row for row in QUOTED_ROWS[table] if first_figures[row] not in RESULTS] == []
 
 
 def test_published_scan_findings_match_the_reference_data():
