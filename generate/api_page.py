@@ -39,7 +39,7 @@ FUNCTIONS = {
     "Analysing runs": (
         *("open_run", "runs", "from_requests", "compare", "compare.arms", "expect", "verdicts", "reference"),
         "collect",
-        *("frames.faults", "frames.errors", "frames.not_measured", "frames.per_second"),
+        *("frames.faults", "frames.errors", "frames.not_measured"),
         *("frames.side_by_side", "tables.side_by_side", "plots.side_by_side", "plots.by_users"),
         *("frames.saturation", "plots.cpu_shares"),
     ),
@@ -47,15 +47,15 @@ FUNCTIONS = {
 _RUN_STORAGE_MEMBERS = (
     *("open_table_writer", "record_blocks", "record_event", "set_status", "update"),
     *("epoch_ns", "find_damaged_files", "has_table", "iter_table_batches", "notebook_path"),
-    *("hold_lock", "now_ns"),
+    *("hold_lock", "now_ns", "report_path", "summary"),
 )
 CLASSES = (
-    DocumentedClass(labkit.Cluster, "cluster", ("wait_streaming",)),
+    DocumentedClass(labkit.Cluster, "cluster", ("partitioned", "wait_streaming")),
     DocumentedClass(labkit.TemporaryCluster, "cluster", dir(labkit.Cluster)),
     DocumentedClass(ComposeCluster, "stack"),
     DocumentedClass(ServiceContainer, "container", set(dir(ServiceContainer)) - {"kill", "start", "stop"}),
-    DocumentedClass(labkit.Node, "node", ("session",)),
-    DocumentedClass(HttpApi, "api", ("has_login", "has_same_session")),
+    DocumentedClass(labkit.Node, "node", ("is_frozen", "session")),
+    DocumentedClass(HttpApi, "api", ("has_login", "has_same_session", "repeat_login")),
     DocumentedClass(ApiRequest, "request", ("prepare_for_load",)),
     DocumentedClass(ApiResponse, "response"),
     DocumentedClass(labkit.Backend, "backend"),
@@ -79,13 +79,12 @@ def render_reference() -> str:
         for title, names in FUNCTIONS.items()
     }
     classes = {documented.cls.__name__: _render_class(documented) for documented in CLASSES}
-    headings = {*classes, *(f"labkit.{name}" for names in FUNCTIONS.values() for name in names)}
     parts = [
         f"- Functions: {', '.join(format_heading_link(title, title) for title in sections)}\n"
         f"- Classes: {', '.join(format_heading_link(name, name) for name in classes)}\n"
-        "- [Index](#index): one line for every public name"
+        "- [Index](#index): one line for each other function and class, and for each exception"
     ]
-    for title, paragraphs in (sections | classes | {"Index": render_index(headings)}).items():
+    for title, paragraphs in (sections | classes | {"Index": render_index()}).items():
         parts += [f"## {title}", *paragraphs]
     return "\n\n".join(parts)
 
@@ -126,7 +125,15 @@ def _render_entries(entries: Mapping[str, Any]) -> list[str]:
 def _render_docstring(name: str, value: object) -> str:
     if not (docstring := inspect.getdoc(value)):
         raise click.ClickException(f"{name} is in the API reference, so it needs a docstring")
+    if value is labkit.background_load:
+        docstring = _replace_option_table(name, docstring)
     return convert_to_markdown(docstring.strip())
+
+
+def _replace_option_table(name: str, docstring: str) -> str:
+    """Refer to `help` in place of the last two paragraphs: a table that repeats `load_test`'s, and its introduction."""
+    *description, _introduction, _table = docstring.split("\n\n")
+    return "\n\n".join([*description, f"`help({name})` lists the options and their defaults."])
 
 
 def _format_parameters(function: Callable[..., object]) -> str:

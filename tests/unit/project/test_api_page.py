@@ -12,8 +12,6 @@ from fixtures import manual_pages
 
 import labkit
 from generate import api_page, docstrings
-from labkit import frames, plots, tables
-from labkit.analysis.report import sentences
 from labkit.labs import lab_notebooks
 
 PAGE = manual_pages.ROOT / "docs" / "api.md"
@@ -43,7 +41,7 @@ def test_everything_that_a_lab_calls_is_in_the_reference(lab, tmp_path, monkeypa
     for function in (node.func for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Call)):
         name = ast.unparse(function)
         if re.fullmatch(r"labkit[.\w]+", name):
-            patterns.add(f"`{name}`")
+            patterns.add(f"`{name}[`(]")
         elif name.rpartition(".")[0] in ("job", "lab", "plan"):
             patterns.add(f"### {name}\n")
         elif isinstance(function, ast.Attribute):
@@ -54,17 +52,33 @@ def test_everything_that_a_lab_calls_is_in_the_reference(lab, tmp_path, monkeypa
     assert [pattern for pattern in patterns if not re.search(pattern, page)] == []
 
 
-def test_index_describes_every_public_name_once() -> None:
-    index = PAGE.read_text(encoding="utf-8").partition("\n## Index\n")[2]
-    listed = re.findall(r"(?m)^\| \[?`labkit\.([\w.]+)`\S* \| \w", index)  # | [`labkit.up`](#labkitup) | Start …
-    public = {*labkit.__all__, "tables.side_by_side"}
-    for name, module in {"frames": frames, "plots": plots, "sentences": sentences, "tables": tables}.items():
-        statements = ast.parse(inspect.getsource(module)).body
-        defined = [each.name for each in statements if isinstance(each, ast.FunctionDef | ast.ClassDef)]
-        members = getattr(module, "__all__", defined)
-        public.update(f"{name}.{member}" for member in members if not member.startswith("_"))
-    assert public - set(listed) == set()
-    assert len(listed) == len(set(listed))
+def list_described_names() -> list[str]:
+    """List the names that have an entry or a row of the index, without the prefix `labkit.`."""
+    page = PAGE.read_text(encoding="utf-8")
+    functions = re.findall(r"(?m)^(?:### |\| `)labkit\.([\w.]+)", page)  # `### labkit.up` or "| `labkit.replay` | …"
+    return [*functions, *(name for name in re.findall(r"(?m)^## (\w+)$", page) if name in labkit.__all__)]
+
+
+def test_no_name_is_described_twice() -> None:
+    described = list_described_names()
+    assert {"up", "Cluster", "replay", "BadInput"} <= set(described)
+    assert len(described) == len(set(described))
+
+
+def test_every_public_function_that_a_page_notebook_or_example_calls_is_described() -> None:
+    root = manual_pages.ROOT
+    files = [*manual_pages.DOCS, root / "README.md", *root.glob("notebooks/**/[0-9]*.ipynb")]
+    text = "\n".join(file.read_text(encoding="utf-8") for file in (*files, *root.glob("examples/*/*.py")))
+    called = set(re.findall(r"\blabkit\.([\w.]+)\(", text))
+    public = {name for name in called if name.partition(".")[0] in labkit.__all__}
+    assert len(public) > 30
+    assert public - set(list_described_names()) == set()
+
+
+def test_options_are_tabulated_once() -> None:
+    page = PAGE.read_text(encoding="utf-8")
+    assert page.count("| option | default | meaning |") == 1
+    assert "In this table of" not in page
 
 
 def test_sections_become_lists_and_only_prose_is_escaped() -> None:
