@@ -5,47 +5,37 @@ from __future__ import annotations
 import contextlib
 import copy
 import numbers
-import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from labkit._internal import interrupts
-from labkit._internal.lsn import format_lsn, parse_lsn
-from labkit._internal.notices import log, log_notice
+from labkit._internal.lsn import parse_lsn
+from labkit._internal.notices import log
 from labkit._internal.operation_fields import OperationFields
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters import cpu_limits, sql
 from labkit.clusters.capabilities import SupportsNetworkFaults
-from labkit.clusters.node import (
-    Node,
-    explain_why_not_following_primary,
-    find_streaming_failures,
-    is_node_replay_paused,
-    query_role_or_none,
-)
+from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.operations import Operation
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
 from labkit.clusters.queries import connection_reuse
 from labkit.clusters.replication import (
     archiving,
-    disconnection,
+    catchup_wait,
     pending_sync_config,
-    replay_blockers,
+    replica_diagnosis,
     replica_isolation,
     replica_lag,
-    stall_diagnosis,
+    streaming_wait,
     subscriptions,
     sync_replication,
-    topology,
 )
-from labkit.clusters.replication.replication_password import explain_password_on_timeout
 from labkit.clusters.sql import Connection, Role
-from labkit.clusters.waiting import becomes_true_within, wait_until
-from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.errors import BadInput, ClusterError
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -317,66 +307,7 @@ class Cluster:
 
         Raises WaitTimeout, or ClusterError if a node can never stream or, with `fail_on_exit`, is not running.
         """
-        primary = self.primary()
-        with primary._own_session() as connection:
-            flushed_lsn = sql.read_wal_position(connection).flushed or 0
-            direct = sql.list_streaming_replicas(connection, flushed_lsn)
-        replicas = [node for node in self._member_nodes if node is not primary]
-        awaited = [node for node in replicas if node._application_name not in direct]
-        upstreams = {node.name: found for node in awaited if (found := topology.read_upstream(node, replicas))}
-        must_run = self._member_nodes if fail_on_exit else []
-        skipped: list[Node] = []
-        for node in sorted(awaited, key=lambda node: len(topology.list_upstream_chain(node, upstreams))):
-            upstream = upstreams.get(node.name, primary)
-            if upstream in skipped or not self._wait_for_stream(
-                node, upstream, flushed_lsn, deadline_s, skip_delayed, must_run
-            ):
-                skipped.append(node)
-
-    def _wait_for_stream(
-        self, node: Node, upstream: Node, lsn: int, deadline_s: float, skip_delayed: bool, must_run: Collection[Node]
-    ) -> bool:
-        """Wait until `upstream` has sent `node` the WAL up to `lsn`. Return False if `node` is skipped."""
-
-        def is_streaming() -> bool:
-            _check_running(must_run)
-            with upstream._own_session() as connection:
-                return node._application_name in sql.list_streaming_replicas(connection, lsn)
-
-        if disconnection.is_disconnected(node):
-            if not skip_delayed:
-                raise ClusterError(disconnection.describe_disconnected(node))
-            log.warning("%s", disconnection.describe_disconnected(node))
-            return False
-        grace_s = min(deadline_s, 2.0)  # time for a just reloaded primary_conninfo to take effect
-        with contextlib.suppress(ClusterError):  # an upstream that is down, such as an old primary, is reported below
-            if becomes_true_within(is_streaming, grace_s):
-                return True
-        if detached := self._find_non_replicating_nodes().get(node.name):
-            raise detached
-
-        def read_outcome() -> str | None:
-            if is_streaming():
-                return "streaming"
-            if skip_delayed and (cause := _explain_delayed_streaming(node, deadline_s - grace_s)):
-                log.warning("%s does not stream or acknowledge commits yet: %s", node.name, cause)
-                return "skipped"
-            return None
-
-        try:
-            with explain_password_on_timeout(node, upstream):
-                outcome = wait_until(read_outcome, deadline_s - grace_s, f"streaming from {upstream.name}", node)
-                return outcome != "skipped"
-        except WaitTimeout as error:
-            if cause := _explain_delayed_streaming(node, 0):
-                error.reason += f": {cause}"
-            if node.control.running() and is_node_replay_paused(node):
-                with node._own_session() as replica:
-                    low_settings = replay_blockers.find_settings_lower_than_pg_control(node.control, replica)
-                error.reason += f": {replay_blockers.describe_replay_pause(low_settings)}"
-                resume = replay_blockers.make_resume_remedy(low_settings, "lets it follow")
-                error.remedies = (resume, *error.remedies)
-            raise
+        streaming_wait.wait_streaming(self, deadline_s, skip_delayed=skip_delayed, fail_on_exit=fail_on_exit)
 
     @connection_reuse.reuse_connections()
     def _find_non_replicating_nodes(self) -> dict[str, ClusterError]:
@@ -385,20 +316,7 @@ class Cluster:
         A cascade counts as replicating. Stopped nodes are checked too. Return a dict that maps each such node's name to
         a ClusterError with the reason and a remedy. The dict is empty unless the cluster has exactly one primary.
         """
-        roles = self.roles()
-        if list(roles.values()).count("primary") != 1:
-            return {}
-        primary = next(node for node in self._member_nodes if roles[node.name] == "primary")
-        others = [node for node in self._member_nodes if node is not primary]
-        reasons = {node.name: explain_why_not_following_primary(node, others) for node in others}
-        configured = [node for node in others if roles[node.name] == "replica" and reasons[node.name] is None]
-        upstreams = {node: topology.read_upstream(node, others) or primary for node in configured}
-        reasons |= _find_upstream_failures(upstreams, roles)
-        return {
-            name: ClusterError(reason, node=name, remedy=self._make_remedy("rejoin", "makes it a replica", node=name))
-            for name, reason in reasons.items()
-            if reason
-        }
+        return replica_diagnosis.find_non_replicating_nodes(self)
 
     @connection_reuse.reuse_connections()
     def _find_paused_replicas(self, nodes: Iterable[Node] | None = None) -> dict[str, ClusterError]:
@@ -406,32 +324,14 @@ class Cluster:
 
         `nodes` are the nodes to check; the default is all. Unresponsive and standalone nodes are skipped.
         """
-        paused = {}
-        for node in self.nodes if nodes is None else nodes:
-            with contextlib.suppress(ClusterError):
-                if node.is_standalone or node.is_frozen():
-                    continue
-                with node._own_session(connect_timeout=2) as connection:
-                    if sql.read_role(connection) == "replica" and sql.is_replay_paused(connection):
-                        paused[node.name] = self._explain_replay_pause(node, connection)
-        return paused
-
-    def _explain_replay_pause(self, node: Node, connection: Connection) -> ClusterError:
-        with contextlib.suppress(ClusterError), self.primary()._own_session() as primary:
-            return replay_blockers.explain_replay_pause(node.name, node.control, connection, primary)
-        return replay_blockers.explain_replay_pause(node.name, node.control, connection)
+        return replica_diagnosis.find_paused_replicas(self, self.nodes if nodes is None else nodes)
 
     @connection_reuse.reuse_connections()
     def _find_paused_or_delayed_replicas(self, nodes: Iterable[Node] | None = None) -> dict[str, ClusterError]:
         """Return `_find_paused_replicas`, plus the replicas with a recovery_min_apply_delay of more than 5 s."""
         members = [node for node in (self.nodes if nodes is None else nodes) if not node.is_standalone]
         replicas = [node for node in members if query_role_or_none(node) == "replica"]
-        delayed = {}
-        for node in replicas:
-            with contextlib.suppress(ClusterError), node._own_session() as connection:
-                if (delay_s := stall_diagnosis.read_apply_delay_s(connection)) > stall_diagnosis.MAX_AWAITED_DELAY_S:
-                    delayed[node.name] = ClusterError(stall_diagnosis.describe_apply_delay(delay_s), node=node.name)
-        return delayed | self._find_paused_replicas(replicas)
+        return replica_diagnosis.find_delayed_replicas(replicas) | self._find_paused_replicas(replicas)
 
     @connection_reuse.reuse_connections()
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
@@ -443,7 +343,7 @@ class Cluster:
 
         Logical subscribers are not awaited. One whose initial table copy has not finished gets a warning.
         """
-        self._wait_for_replicas(deadline_s, skip=(), fail_early=False)
+        catchup_wait.wait_for_replicas(self, deadline_s, skip=(), fail_early=False)
         for cause in subscriptions.find_unfinished_copies(self.nodes).values():
             log.warning("not waiting for a subscriber. %s", cause)
 
@@ -459,93 +359,7 @@ class Cluster:
         }
         for cause in skipped.values():
             log.warning("not waiting for a replica, which may lack the new data. %s", cause)
-        self._wait_for_replicas(deadline_s, skipped, fail_early=True, required=required)
-
-    def _wait_for_replicas(
-        self, deadline_s: float, skip: Collection[str], *, fail_early: bool, required: Collection[str] = ()
-    ) -> None:
-        self._check_not_partitioned(primary := self.primary(), "no replica catches up")
-        deadline = time.monotonic() + deadline_s
-        partitioned = self.partitioned()
-        reachable = [
-            node
-            for node in self.replicas()
-            if node.name not in partitioned and not (node.name in skip and _explain_delayed_streaming(node, 0))
-        ]
-        for node in list(filter(disconnection.is_disconnected, reachable)):
-            if node.name in required:
-                raise ClusterError(disconnection.describe_disconnected(node))
-            log.warning("not waiting for a replica. %s", disconnection.describe_disconnected(node))
-            reachable.remove(node)
-        others = [node for node in self._member_nodes if node is not primary]
-        upstreams = topology.read_upstreams(others) if len(reachable) < len(others) else {}
-        # Check before the flush, so that even a diverged replica which this role cannot detect is short of the target.
-        diverged = replica_lag.find_diverged_replicas(primary, reachable)
-        with primary._own_session() as connection:
-            target = sql.flush_wal(connection)
-        for node in [node for node in reachable if node.name not in skip]:
-            chain = topology.list_upstream_chain(node, upstreams)
-            broken = next((link for link in chain if link not in reachable), None)
-            if broken and not explain_why_not_following_primary(node, others):
-                log.warning("not waiting for %s: its WAL comes from %s, which does not stream", node.name, broken.name)
-                continue
-            if node in diverged and fail_early and node.name not in required:
-                log.warning("not waiting for a replica. %s", self._explain_divergence(node, primary))
-                continue
-            with node._own_session() as connection:
-                self._check_catches_up(node, connection, target, deadline_s)
-                left_s = max(0.0, deadline - time.monotonic())
-                if node not in diverged:
-                    self._wait_for_replay(node, connection, target, left_s, fail_early=fail_early)
-            # Check again: the replica may have reached the target by replaying a backlog from its old timeline.
-            if node in diverged or replica_lag.find_diverged_replicas(primary, [node]):
-                raise self._explain_divergence(node, primary)
-
-    def _explain_divergence(self, node: Node, primary: Node) -> WaitTimeout:
-        reason = f"the replica has diverged, and cannot catch up: it has replayed WAL that {primary.name} never had"
-        remedy = make_text_remedy(f"rebuild it from a base backup of {primary.name}")
-        if self.provider != "attach":
-            remedy = self._make_remedy("rejoin", "discards that WAL", node=node.name)
-        return WaitTimeout(reason, node=node.name, remedy=remedy)
-
-    def _wait_for_replay(
-        self, node: Node, connection: Connection, target: int, deadline_s: float, *, fail_early: bool
-    ) -> None:
-        """Wait until a replica has replayed up to LSN `target`. Raises WaitTimeout."""
-        awaited = f"replay up to {format_lsn(target)}"
-        diagnose_at = time.monotonic() + stall_diagnosis.GRACE_PERIOD_S
-        cause: ClusterError | None = None
-
-        def has_caught_up() -> bool:
-            nonlocal cause
-            if (sql.read_wal_position(connection).replayed or 0) >= target:
-                return True
-            if cause or time.monotonic() < diagnose_at:
-                return False
-            is_paused, delay_s = sql.is_replay_paused(connection), stall_diagnosis.read_apply_delay_s(connection)
-            if is_paused:
-                cause = self._explain_replay_pause(node, connection)
-            elif delay_s > stall_diagnosis.MAX_AWAITED_DELAY_S:
-                cause = ClusterError(stall_diagnosis.describe_apply_delay(delay_s), node=node.name)
-            else:
-                return False
-            if fail_early and (is_paused or delay_s > deadline_s):
-                raise WaitTimeout(
-                    f"gave up waiting for {awaited}: {cause.reason}", node=node.name, remedy=cause.remedies
-                )
-            log_notice("waiting up to %.0f s for %s", deadline_s, cause)
-            return False
-
-        try:
-            wait_until(has_caught_up, deadline_s, awaited, node)
-        except WaitTimeout as error:
-            reason = cause.reason if cause else stall_diagnosis.explain_replica_lag(connection, target, 0.0)
-            if reason and reason not in error.reason:
-                error.reason += f": {reason}"
-            if conflict := replay_blockers.explain_observed_conflict(connection, node.name):
-                error.reason += f"; {conflict.reason}" if reason else f": {conflict.reason}"
-                error.remedies += conflict.remedies
-            raise
+        catchup_wait.wait_for_replicas(self, deadline_s, skipped, fail_early=True, required=required)
 
     def _check_catches_up(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:
         """Let subclasses raise ClusterError if `node` can never catch up. The default does nothing."""
@@ -761,28 +575,3 @@ class Cluster:
     def _operation_context(self) -> contextlib.AbstractContextManager[None]:
         """Return a context manager that wraps every operation, such as a failover. A hook for subclasses."""
         return contextlib.nullcontext()
-
-
-def _check_running(nodes: Iterable[Node]) -> None:
-    for node in nodes:
-        if not node.control.running():
-            raise ClusterError("the server is not running", node=node.name)
-
-
-def _find_upstream_failures(upstreams: Mapping[Node, Node], roles: Mapping[str, Role | None]) -> dict[str, str]:
-    """Map each replica that can never stream from its upstream to the reason. Skip unresponsive upstreams."""
-    reasons: dict[str, str] = {}
-    for upstream in {upstream for upstream in upstreams.values() if roles[upstream.name]}:
-        with contextlib.suppress(ClusterError):  # the upstream has failed meanwhile
-            reasons |= find_streaming_failures(upstream, [node for node in upstreams if upstreams[node] is upstream])
-    return reasons
-
-
-def _explain_delayed_streaming(node: Node, min_delay_s: float) -> str | None:
-    """Return an explanation if a recovery_min_apply_delay above `min_delay_s` keeps the WAL receiver from starting."""
-    with contextlib.suppress(ClusterError), node._own_session(connect_timeout=2) as connection:
-        is_waiting = connection.execute("SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay'").rowcount
-        delay_s = stall_diagnosis.read_apply_delay_s(connection)
-        if is_waiting and delay_s > min_delay_s and not sql.has_wal_receiver(connection):
-            return f"{stall_diagnosis.describe_apply_delay(delay_s)}, and streams once it has replayed its backlog"
-    return None

@@ -19,7 +19,7 @@ from labkit._internal.faults import NODE_FAULTS
 from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import fault_injection, sql
-from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, SupportsOfflineFileAccess
+from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl
 from labkit.clusters.logs.node_log import tabulate_log
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.queries import connection_reuse, slow_logins
@@ -690,54 +690,6 @@ def _resolve_role_name(user: str) -> str:
         if user in (short_name, role_name):
             return role_name
     raise BadInput(f"user: {user!r} is not one of labkit's users; choose from {', '.join(ROLE_NAMES)}")
-
-
-def is_node_replay_paused(node: Node) -> bool:
-    """Return whether `node` is a reachable replica whose WAL replay is paused."""
-    with contextlib.suppress(ClusterError), node._own_session() as connection:
-        return sql.read_role(connection) == "replica" and sql.is_replay_paused(connection)
-    return False
-
-
-def explain_why_not_following_primary(node: Node, others: Iterable[Node]) -> str | None:
-    """Return why `node` is not configured to replicate from the primary; None if no problem is found.
-
-    An example is "it is stopped, and would start as a second primary". `others` are all nodes except the primary, which
-    `node` may follow through them. A running node is queried; for a stopped one, its files are read. An unreachable
-    node gives None.
-    """
-    others, chain = list(others), [node]
-    phrase = "runs, but follows" if node.control.running() else "is stopped, and would follow"
-    while upstream := find_upstream((conninfo := topology.read_primary_conninfo(chain[-1])) or "", others):
-        if upstream in chain:
-            return f"it {phrase} a cycle of replicas ({' → '.join(link.name for link in (*chain, upstream))})"
-        chain.append(upstream)
-    if conninfo != "" and not _would_start_as_primary(chain[-1]):
-        return None
-    if len(chain) > 1:
-        return f"it {phrase} {chain[1].name}, which is not the primary and does not follow it"
-    if conninfo == "":
-        return f"it {phrase} no primary, as is usual for an old primary after a failover"
-    return "it is stopped, and would start as a second primary"
-
-
-def _would_start_as_primary(node: Node) -> bool:
-    with contextlib.suppress(ClusterError):
-        if not node.control.running() and isinstance(node.control, SupportsOfflineFileAccess):
-            return "standby.signal" not in node.control.list_files(".")
-    return False
-
-
-def find_streaming_failures(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:
-    """Map the name of each replica that can never stream from `primary` to the reason. Raises ClusterError."""
-    reasons = {}
-    with primary._own_session() as source:
-        for node in replicas:
-            with contextlib.suppress(ClusterError), node._own_session() as connection:
-                check = StreamingCheck(node.name, connection, source, primary._addresses)
-                if problem := check.explain_failure_after_recheck(primary.name):
-                    reasons[node.name] = problem
-    return reasons
 
 
 def query_role_or_none(node: Node) -> Role | None:

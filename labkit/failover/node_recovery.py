@@ -4,8 +4,9 @@ import socket
 
 from labkit.clusters.capabilities import list_files_or_none
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, explain_why_not_following_primary, query_role_or_none
+from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.replication import timeline_history
+from labkit.clusters.replication.replica_diagnosis import explain_why_not_following_primary
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.failover import cascades, followers, offline_state, progress_journal, rejoining, surviving_replicas
 from labkit.failover.rules import format_commit_count

@@ -15,7 +15,7 @@ from labkit._internal.notices import log
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import DATABASE, ROLE_NAMES, Node, User, explain_why_not_following_primary
+from labkit.clusters.node import DATABASE, ROLE_NAMES, Node, User
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import node_removal, state
 from labkit.clusters.providers.embedded.network import PermanentRelays
@@ -23,6 +23,7 @@ from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, Embedd
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
 from labkit.clusters.relays.relay import RelayRoute
+from labkit.clusters.replication.replica_diagnosis import explain_why_not_following_primary
 from labkit.clusters.replication.stall_diagnosis import GRACE_PERIOD_S
 from labkit.clusters.system import local_ports, processes, server_account
 from labkit.clusters.url import Url

@@ -128,7 +128,7 @@ def test_replicas_with_the_same_application_name_have_no_lag_metric(owned: Clust
         kept[name] = node.settings(["primary_conninfo"])["primary_conninfo"]
         node.configure({"primary_conninfo": f"{kept[name]} application_name=walreceiver"})
     try:
-        labkit.clusters.cluster.wait_until(
+        wait_until(
             lambda: [row["application_name"] for row in owned._read_pg_stat_replication()] == ["walreceiver"] * 2,
             30,
             "the new names",

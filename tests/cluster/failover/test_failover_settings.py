@@ -10,9 +10,10 @@ from fixtures.each_provider import docker_before_release
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import fault_injection, sql
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, explain_why_not_following_primary
+from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.replication import sync_replication
+from labkit.clusters.replication.replica_diagnosis import explain_why_not_following_primary
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.failover import offline_state
