@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import Callable
-from concurrent.futures import BrokenExecutor, wait
+from concurrent.futures import wait
 from pathlib import Path
 from typing import Self
 
@@ -12,6 +12,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LoadError
 from labkit.loadgen.generator import target_selection
 from labkit.loadgen.generator.generator_pool import GeneratorPool, StoppableSpec
+from labkit.loadgen.generator.single_execution import list_worker_death_errors
 
 # How long `abandon` waits for a load to stop. It is short, because Jupyter kills a kernel that is slow to exit.
 _ABANDON_TIMEOUT_S = 1.0
@@ -84,7 +85,7 @@ class BackgroundJob[T]:
                 self.stop_file.touch()
             try:
                 self.result = self.future.result(self._drain_timeout_s)
-            except BrokenExecutor as error:
+            except list_worker_death_errors() as error:
                 raise self._build_crash_error() from error
             finally:
                 if self.future.done():  # after Ctrl-C or a timeout, the load may not have seen the file yet
@@ -111,7 +112,16 @@ class BackgroundJob[T]:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
+    def _is_crash_of_generator(self, error: BaseException) -> bool:
+        """Return whether `error` is the executor's error for this load's dead worker, as `future.result` raises it."""
+        if not isinstance(error, list_worker_death_errors()):
+            return False
+        return self.future.done() and not self.future.cancelled() and self.future.exception() is error
+
+    def __exit__(self, _type: type[BaseException] | None, failure: BaseException | None, *_: object) -> None:
+        if failure is None or self._is_crash_of_generator(failure):
+            self.stop()  # raises LoadError for a crash
+            return
         # An error from stopping the load must not mask an exception raised in the with-block.
-        with contextlib.suppress(Exception) if failure else contextlib.nullcontext():
+        with contextlib.suppress(Exception):
             self.stop()

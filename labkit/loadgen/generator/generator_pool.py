@@ -81,6 +81,8 @@ class GeneratorPool:
     creating the load's stop file, and keeps their measurements. Remote workers cannot see that file, so their results
     are kept only if they finish within ten seconds.
 
+    Once a worker has died, every method that submits a task or waits for one raises LoadError.
+
     Args:
         processes: the number of shards. Without an `executor`, this many workers are started on this machine.
         executor: runs the shards instead, possibly on other machines. Their records come back as bytes, and their
@@ -127,23 +129,31 @@ class GeneratorPool:
             processes, local_worker.init_worker, self._barrier, self._start_ns, self._warmup_end, self._stall
         )
         if self.is_local:
-            with _block_sigint():
-                self._starting = [
-                    self._executor.submit(local_worker.wait_for_workers_and_get_pid) for _ in range(processes)
-                ]
+            self._start_workers()
             if wait:
                 self.wait_ready()
         else:
-            self.clock_offsets = measure_clock_offsets(self._executor, processes)
+            with _report_worker_death():
+                self.clock_offsets = measure_clock_offsets(self._executor, processes)
+
+    def _start_workers(self) -> None:
+        with _block_sigint(), _report_worker_death():
+            self._starting = [
+                self._executor.submit(local_worker.wait_for_workers_and_get_pid) for _ in range(self.shards)
+            ]
+            # ProcessPoolExecutor may not watch a new process until the next task is submitted. Without this task, the
+            # last worker could die unnoticed, and the others would wait for it until their barrier times out.
+            self._executor.submit(os.getpid)
 
     def wait_ready(self) -> None:
-        """Wait until the local workers have started, and set `pids`."""
-        self.pids = sorted({future.result() for future in self._starting})
+        """Wait until the local workers have started, and set `pids`. Raises LoadError if one dies."""
+        with _report_worker_death():
+            self.pids = sorted({future.result() for future in self._starting})
 
     def preload(self, workloads: Sequence[Workload]) -> None:
         """Let the local workers compute the workloads' ids and names in the background, before their first load."""
         if self.is_local:
-            with interrupts.defer_interrupts():
+            with interrupts.defer_interrupts(), _report_worker_death():
                 self._preloading = [
                     self._executor.submit(local_worker.preload_workloads, workloads) for _ in range(self.shards)
                 ]
@@ -179,12 +189,13 @@ class GeneratorPool:
         if key in self._initialised:
             return
         self._initialised.append(key)
-        futures = [
-            self._executor.submit(local_worker.initialise_workload, *key, time.monotonic_ns())
-            for _ in range(self.shards)
-        ]
-        for future in futures:
-            future.result()
+        with _report_worker_death():
+            futures = [
+                self._executor.submit(local_worker.initialise_workload, *key, time.monotonic_ns())
+                for _ in range(self.shards)
+            ]
+            for future in futures:
+                future.result()
 
     def run_shards(
         self,
@@ -201,30 +212,13 @@ class GeneratorPool:
         Raises LoadError if a node cannot be reached or a generator dies. On Ctrl-C or SIGTERM, lets the generators stop
         and write their records, and then raises LoadInterrupted.
         """
-        futures: list[Future[Any]]
-        deadline = math.inf
-        uses_barrier = (
-            self.is_local
-            and not self.uses_external_generator
-            and len(specs) == self.shards
-            and (self.shards > 1 or on_start is not None)
-        )
-        if self.is_local:
-            self._start_ns.value = 0
-            self._warmup_end.reset()
-            run_shard = local_worker.run_local_shard if uses_barrier else self._run_load
-            futures = [self._executor.submit(run_shard, spec) for spec in specs]
-        else:
-            futures = [
-                self._submit_load(partial(_run_remote_shard_with_names, _strip_local_paths(spec), self.clock_offsets))
-                for spec in specs
-            ]
-            deadline = _compute_result_deadline(specs)
+        uses_barrier = self._should_start_at_barrier(specs, reports_start=on_start is not None)
+        with _report_worker_death():
+            futures = self._submit_shards(specs, uses_barrier)
+        deadline = math.inf if self.is_local else _compute_result_deadline(specs)
         try:
-            if on_start and (uses_barrier or not self.is_local):
-                published_ns = self._wait_for_start_time(futures) if uses_barrier else 0
-                if start_ns := max(published_ns, specs[0].start_ns):
-                    on_start(start_ns)
+            if on_start and (start_ns := self._find_start_time(specs, futures, uses_barrier)):
+                on_start(start_ns)
             if on_warmup_end and uses_barrier and specs[0].max_warmup_s > specs[0].warmup_s:
                 self._wait_for_warmup_end(futures, while_waiting, on_warmup_end)
             while concurrent.futures.wait(futures, timeout=0.25).not_done:
@@ -234,21 +228,40 @@ class GeneratorPool:
             _raise_root_cause(futures)
             return [_store_shard_result(future.result(), spec) for future, spec in zip(futures, specs, strict=True)]
         except list_worker_death_errors() as error:
-            raise self._handle_worker_death() from error
+            self.kill()
+            raise _build_worker_death_error() from error
         except KeyboardInterrupt as interrupt:
-            for stop_file in {spec.stop_file for spec in specs}:
-                if stop_file is not None:
-                    stop_file.touch()
-            done = concurrent.futures.wait(futures, timeout=_STOP_TIMEOUT_S).done
-            results = [
-                _store_shard_result(future.result(), spec)
-                for future, spec in zip(futures, specs, strict=True)
-                if future in done and not future.cancelled() and future.exception() is None
-            ]
-            raise LoadInterrupted(results) from interrupt
+            raise LoadInterrupted(_stop_shards(specs, futures)) from interrupt
         finally:
             if self._barrier.broken:
                 self._barrier.reset()
+
+    def _should_start_at_barrier(self, specs: Sequence[LoadSpec], *, reports_start: bool) -> bool:
+        """Return whether the shards wait at the pool's barrier, which gives them a common, published start time."""
+        if not self.is_local or self.uses_external_generator:
+            return False
+        if len(specs) != self.shards:  # the barrier waits for every worker
+            return False
+        return self.shards > 1 or reports_start
+
+    def _submit_shards(self, specs: Sequence[LoadSpec], uses_barrier: bool) -> list[Future[Any]]:
+        if not self.is_local:
+            return [
+                self._submit_load(partial(_run_remote_shard_with_names, _strip_local_paths(spec), self.clock_offsets))
+                for spec in specs
+            ]
+        self._start_ns.value = 0
+        self._warmup_end.reset()
+        run_shard = local_worker.run_local_shard if uses_barrier else self._run_load
+        return [self._executor.submit(run_shard, spec) for spec in specs]
+
+    def _find_start_time(self, specs: Sequence[LoadSpec], futures: Sequence[Future[Any]], uses_barrier: bool) -> int:
+        """Return the monotonic time at which the shards start, as soon as it is known; 0 if it stays unknown."""
+        if uses_barrier:
+            return max(self._wait_for_start_time(futures), specs[0].start_ns)
+        if not self.is_local:
+            return specs[0].start_ns
+        return 0
 
     def _wait_for_warmup_end(
         self, futures: Sequence[Future[Any]], while_waiting: Callable[[], None], on_warmup_end: Callable[[int], None]
@@ -264,7 +277,8 @@ class GeneratorPool:
 
     def submit_job[S: StoppableSpec, T](self, run: Callable[[S], T], spec: S) -> Future[T]:
         """Start `run(spec)` on a worker in the background. The spec's stop file or `close` ends it."""
-        future = self._executor.submit(run, spec) if self.is_local else self._submit_load(partial(run, spec))
+        with _report_worker_death():
+            future = self._executor.submit(run, spec) if self.is_local else self._submit_load(partial(run, spec))
         self._background_jobs.append((future, spec))
         return future
 
@@ -329,7 +343,8 @@ class GeneratorPool:
             _raise_root_cause(futures)
             return [future.result() for future in futures]
         except list_worker_death_errors() as error:
-            raise self._handle_worker_death() from error
+            self.kill()
+            raise _build_worker_death_error() from error
         except KeyboardInterrupt:
             if spec.stop_file is not None:
                 spec.stop_file.touch()
@@ -346,12 +361,6 @@ class GeneratorPool:
     def _submit_load[T](self, task: Callable[[], T]) -> Future[T]:
         return submit_once(self._executor, task, self.clock_offsets)
 
-    def _handle_worker_death(self) -> LoadError:
-        """Kill the remaining workers after one has died, and return the error to raise."""
-        self.kill()
-        reason = "a load generator process died; its last requests are lost"
-        return LoadError(reason, remedy=make_text_remedy("check that there is enough memory"))
-
     def kill(self) -> None:
         """Kill the local workers with SIGKILL. Their loads then raise LoadError."""
         for pid in self.pids:
@@ -367,7 +376,7 @@ class GeneratorPool:
             if not self._closing:
                 self._closing = True
                 if not all(future.done() for future in self._preloading):
-                    with contextlib.suppress(BrokenExecutor):
+                    with contextlib.suppress(LoadError):
                         self.wait_ready()
                     self.kill()  # No load has run yet, and a large dataset would take minutes.
             self._executor.shutdown(wait=True, cancel_futures=True)
@@ -434,6 +443,33 @@ def _remove_spare(spare: tuple[GeneratorPool, dict[str, str]]) -> bool:
     except ValueError:
         return False
     return True
+
+
+def _build_worker_death_error() -> LoadError:
+    reason = "a load generator process died; its last requests are lost"
+    return LoadError(reason, remedy=make_text_remedy("check that there is enough memory"))
+
+
+@contextlib.contextmanager
+def _report_worker_death() -> Iterator[None]:
+    """Raise LoadError in place of the executor's error for a dead worker. A local pool kills its other workers."""
+    try:
+        yield
+    except list_worker_death_errors() as error:
+        raise _build_worker_death_error() from error
+
+
+def _stop_shards(specs: Sequence[LoadSpec], futures: Sequence[Future[Any]]) -> list[LoadStats]:
+    """Create the shards' stop files, and return the results of the shards that then finish in time."""
+    for stop_file in {spec.stop_file for spec in specs}:
+        if stop_file is not None:
+            stop_file.touch()
+    done = concurrent.futures.wait(futures, timeout=_STOP_TIMEOUT_S).done
+    return [
+        _store_shard_result(future.result(), spec)
+        for future, spec in zip(futures, specs, strict=True)
+        if future in done and not future.cancelled() and future.exception() is None
+    ]
 
 
 def _raise_root_cause(futures: Sequence[Future[Any]]) -> None:
