@@ -1,6 +1,5 @@
 """`labkit audit`: recheck a recorded run for lost rows or read anomalies."""
 
-import contextlib
 from collections.abc import Mapping, Sequence
 
 import click
@@ -11,7 +10,7 @@ from labkit._internal.number_formatting import format_quantity as counted
 from labkit.analysis.formatting import describe_validity_problems
 from labkit.cli import error_text
 from labkit.cli.options import as_json_option, print_result
-from labkit.errors import BadInput, RunUnreadable
+from labkit.errors import BadInput, RunDamaged, RunUnreadable
 from labkit.experiments.failover.findings import AUDIT_CLASS_LABELS
 from labkit.experiments.read_consistency import checker
 from labkit.results import client_write_log, stored_audits
@@ -27,6 +26,8 @@ from labkit.results.schema.events import InsertWorkloadTarget, KeyedWritesTarget
 from labkit.results.store import Run, open_run
 
 _MAX_RANGES = 10
+
+type _Trial = BuiltinFailoverBlock | ManagedFailoverBlock
 
 
 @click.command("audit")
@@ -56,55 +57,94 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     run._warn_if_sample()
     if run.blocks and isinstance(run.blocks[0], ConsistencyBlock):
         context.exit(_audit_read_consistency(run, block, as_json))
-    trials = [b for b in run.blocks if isinstance(b, BuiltinFailoverBlock | ManagedFailoverBlock)]
-    selected = {b.block: b for b in trials if block is None or b.block == block}
-    if block is not None and not selected:
-        raise BadInput(f"--block: {run.id} has no trial {block}; there are {_format_range([b.block for b in trials])}")
+    trials = _select_trials(run, block)
     damaged = run.find_damaged_files()
-    if not trials and any(run._events_of(kind) for kind in (InsertWorkloadTarget, KeyedWritesTarget)):
+    if not trials and _is_load_test_with_writes(run):
         if damaged:
             raise damaged[0]
         context.exit(_print_stored_audits(run, as_json))
     if not client_write_log.has_writes(run):
         if damaged:
             raise damaged[0]
-        _print_recorded_verdicts(run, list(selected.values()), as_json)
+        _print_recorded_verdicts(run, list(trials.values()), as_json)
         raise RunUnreadable(f"{run.id} keeps no write log, so there is nothing to audit")
-    audits = {number: _audit_trial(run, number) for number in selected} or {0: _audit_trial(run)}
-    loss_allowed = {n for n, b in selected.items() if audit.is_loss_allowed(audits[n], b.replication)}
+    passed = _audit_and_print_trials(run, trials, as_json)
+    _print_damaged_files(run, damaged)
+    missing: list[str] = []
+    if block is None:
+        missing = _find_missing_data(run, damaged)
+    for sentence in describe_validity_problems(missing):
+        click.echo(sentence, err=True)
+    if damaged or missing or not passed:
+        context.exit(1)
+
+
+def _select_trials(run: Run, number: int | None) -> dict[int, _Trial]:
+    """Return the run's failover trials by number, or only the one that --block names. Raises BadInput."""
+    trials = {b.block: b for b in run.blocks if isinstance(b, BuiltinFailoverBlock | ManagedFailoverBlock)}
+    if number is None:
+        return trials
+    if number not in trials:
+        raise BadInput(f"--block: {run.id} has no trial {number}; there are {_format_range(list(trials))}")
+    return {number: trials[number]}
+
+
+def _is_load_test_with_writes(run: Run) -> bool:
+    return any(run._events_of(kind) for kind in (InsertWorkloadTarget, KeyedWritesTarget))
+
+
+def _audit_and_print_trials(run: Run, trials: Mapping[int, _Trial], as_json: bool) -> bool:
+    """Audit each trial, or the whole run if it has none. Print the results, and return whether all have passed."""
+    audits = {number: _audit_trial(run, number) for number in trials}
+    if not trials:
+        audits = {0: _audit_trial(run)}
+    loss_allowed = {n for n, trial in trials.items() if audit.is_loss_allowed(audits[n], trial.replication)}
     passed = {n: result.verdict == "true" or n in loss_allowed for n, result in audits.items()}
     if as_json:
         print_result(as_json, [_build_json_row(n, result, passed[n]) for n, result in audits.items()])
-    else:
-        in_flight = 0
-        for number, result in audits.items():
-            remark = " (this replication setting may lose rows)" if number in loss_allowed else ""
-            verdict_text = _describe_verdict(result.verdict, result.reason, result.counts)
-            click.echo(f"trial {number}{_format_combination_suffix(run, selected.get(number))}: {verdict_text}{remark}")
-            if len(audits) == 1:
-                for name, count in result.counts.items():
-                    click.echo(f"  {AUDIT_CLASS_LABELS[name]:<36} {format_count(count):>12}")
-                for name in audit.DEFECT_CLASSES:
-                    _print_key_ranges(name, getattr(result, name))
-        # Count the transactions with no recorded outcome. Ignore RunUnreadable, which was already printed above.
-        with contextlib.suppress(RunUnreadable):
-            in_flight = audit.count_transactions_without_outcome(run)
-        if in_flight:
-            click.echo(
-                f"{counted(in_flight, 'transaction has', 'transactions have')} no outcome: labkit was killed "
-                "mid-transaction. If the whole machine crashed, the last second of the write log may be missing too"
-            )
+        return all(passed.values())
+    for number, result in audits.items():
+        verdict_text = _describe_verdict(result.verdict, result.reason, result.counts)
+        if number in loss_allowed:
+            verdict_text += " (this replication setting may lose rows)"
+        click.echo(f"trial {number}{_format_combination_suffix(run, trials.get(number))}: {verdict_text}")
+        if len(audits) == 1:
+            _print_counts_and_keys(result)
+    _print_transactions_without_outcome(run)
+    return all(passed.values())
+
+
+def _print_counts_and_keys(result: audit.DataLossAudit) -> None:
+    for name, count in result.counts.items():
+        click.echo(f"  {AUDIT_CLASS_LABELS[name]:<36} {format_count(count):>12}")
+    for name in audit.DEFECT_CLASSES:
+        _print_key_ranges(name, getattr(result, name))
+
+
+def _print_transactions_without_outcome(run: Run) -> None:
+    try:
+        in_flight = audit.count_transactions_without_outcome(run)
+    except RunUnreadable:
+        return  # A trial's verdict has already shown this error.
+    if in_flight:
+        click.echo(
+            f"{counted(in_flight, 'transaction has', 'transactions have')} no outcome: labkit was killed "
+            "mid-transaction. If the whole machine crashed, the last second of the write log may be missing too"
+        )
+
+
+def _print_damaged_files(run: Run, damaged: Sequence[RunDamaged]) -> None:
+    """Print the errors of the damaged files, and a warning if the run has no checksums to detect any."""
     for error in damaged:
         click.echo(f"damaged: {error_text.format_error(error)}", err=True)
     if completeness.lacks_digests(run):
         click.echo(f"{run.id} carries no checksums: changes to its files cannot be detected", err=True)
+
+
+def _find_missing_data(run: Run, damaged: Sequence[RunDamaged]) -> list[str]:
+    """Describe the data that the run lacks, apart from the damaged files."""
     reported = {error.reason for error in damaged}
-    problems = completeness.find_missing_or_damaged_data(run) if block is None else []
-    missing = [problem for problem in problems if problem not in reported]
-    for sentence in describe_validity_problems(missing):
-        click.echo(sentence, err=True)
-    if damaged or missing or not all(passed.values()):
-        context.exit(1)
+    return [problem for problem in completeness.find_missing_or_damaged_data(run) if problem not in reported]
 
 
 def _print_stored_audits(run: Run, as_json: bool) -> int:
@@ -189,16 +229,14 @@ def _describe_verdict(verdict: Verdict, reason: str, counts: Mapping[str, int | 
     return ", ".join([f"{counted(lost, 'acknowledged row is', 'acknowledged rows are')} lost", *others])
 
 
-def _format_combination_suffix(run: Run, trial: BuiltinFailoverBlock | ManagedFailoverBlock | None) -> str:
+def _format_combination_suffix(run: Run, trial: _Trial | None) -> str:
     """Return a space and the trial's settings, to print after "trial 3"; "" if all trials have the same settings."""
     if run.experiment not in ("durability-matrix", "managed-failover") or trial is None:
         return ""
     return f" {trial.comparison_group_key}"
 
 
-def _print_recorded_verdicts(
-    run: Run, trials: Sequence[BuiltinFailoverBlock | ManagedFailoverBlock], as_json: bool
-) -> None:
+def _print_recorded_verdicts(run: Run, trials: Sequence[_Trial], as_json: bool) -> None:
     """Print the verdicts that were stored in run.json when the run was recorded."""
     rows = [b.model_dump(include={"block", "verdict", "reason", "counts"}) | {"recorded": True} for b in trials]
     lines = ["verdicts stored in run.json, not checked again:"] if trials else []

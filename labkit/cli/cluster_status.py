@@ -26,6 +26,17 @@ from labkit.kit import up_down
 from labkit.managers.managed_cluster import ManagedCluster
 
 
+@dataclasses.dataclass
+class _ReplicationState:
+    """The state of a cluster's replication. After a failed query, it has the results of the earlier ones."""
+
+    problems: list[LabkitError] = dataclasses.field(default_factory=list)
+    lags: dict[str, ReplicaLag] = dataclasses.field(default_factory=dict)
+    paused_replicas: dict[str, ClusterError] = dataclasses.field(default_factory=dict)
+    inactive_slots: list[sql.InactiveSlot] = dataclasses.field(default_factory=list)
+    competing_primaries: list[split_brain.CompetingPrimary] = dataclasses.field(default_factory=list)
+
+
 def read_status_to_print(cluster: Cluster, *, with_notes: bool) -> dict[str, Any]:
     """Return a cluster's status. Its "notes", which only the text shows, are the errors in the subscribers' logs."""
     status = read_cluster_status(cluster)
@@ -36,35 +47,10 @@ def read_status_to_print(cluster: Cluster, *, with_notes: bool) -> dict[str, Any
 
 def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
     """Return a cluster's current status as JSON values. Values of an unresponsive node are None."""
-    lags: dict[str, ReplicaLag] = {}
-    problems: list[LabkitError] = []
-    paused: dict[str, ClusterError] = {}
-    slots: list[sql.InactiveSlot] = []
-    primaries: list[split_brain.CompetingPrimary] = []
     interrupted_failover = progress_journal.describe_unfinished_operation(cluster)
-    if not has_running_node(cluster):
-        problems.append(cluster._stopped_error)
-    else:
-        try:
-            lags = {lag.name: lag for lag in cluster.lag()}
-            if isinstance(cluster, AttachedCluster):  # without a primary, the error of `lag` lists these problems
-                problems += map(ClusterError, cluster.problems)
-            problems += [] if interrupted_failover else cluster._find_non_replicating_nodes().values()
-            primary = next(node for node in cluster._member_nodes if node.name not in lags)
-            problems += _find_blocked_commit_errors(cluster, primary)
-            with primary._own_session() as connection:
-                slots = sql.list_inactive_slots(connection)
-        except ClusterError as error:
-            with contextlib.suppress(ClusterError):  # a primary may have failed in the meantime
-                if PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
-                    primaries = split_brain.find_competing_primaries(cluster)
-            problems.append(split_brain.build_split_brain_error(cluster, primaries) if primaries else error)
-        paused = cluster._find_paused_replicas()
-        problems += paused.values()
-        problems += map(ClusterError, disconnection.describe_leftovers(cluster.nodes))
-    if (run := find_killed_run_of_cluster(cluster.provider, cluster.name)) and has_running_node(cluster):
-        remedies = [cluster._make_remedy("down", "stops them"), cluster._make_remedy("up", "keeps them")]
-        problems.append(ClusterError(f"run {run} was killed and left its servers running", remedy=remedies))
+    replication = _read_replication_state(cluster, is_failover_unfinished=bool(interrupted_failover))
+    problems, lags, paused = replication.problems, replication.lags, replication.paused_replicas
+    problems += _find_killed_run_errors(cluster)
     if interrupted_failover:
         problems.append(interrupted_failover)
     if problems and (task := read_current_exercise(cluster)):
@@ -90,9 +76,54 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
         "problem": _format_problems(problems),
         "nodes": nodes,
         "external_subscribers": [dataclasses.asdict(lag) for lag in lags.values() if lag.name not in node_names],
-        "inactive_slots": [dataclasses.asdict(slot) for slot in slots],
-        "conflicting_primaries": [dataclasses.asdict(competitor) for competitor in primaries],
+        "inactive_slots": [dataclasses.asdict(slot) for slot in replication.inactive_slots],
+        "conflicting_primaries": [dataclasses.asdict(competitor) for competitor in replication.competing_primaries],
     }
+
+
+def _read_replication_state(cluster: Cluster, *, is_failover_unfinished: bool) -> _ReplicationState:
+    """Query the replicas' lag, the primary's slots, and the problems of replication."""
+    if not has_running_node(cluster):
+        return _ReplicationState(problems=[cluster._stopped_error])
+    state = _ReplicationState()
+    try:
+        state.lags = {lag.name: lag for lag in cluster.lag()}
+        if isinstance(cluster, AttachedCluster):  # without a primary, the error of `lag` lists these problems
+            state.problems += map(ClusterError, cluster.problems)
+        if not is_failover_unfinished:
+            state.problems += cluster._find_non_replicating_nodes().values()
+        primary = next(node for node in cluster._member_nodes if node.name not in state.lags)
+        state.problems += _find_blocked_commit_errors(cluster, primary)
+        with primary._own_session() as connection:
+            state.inactive_slots = sql.list_inactive_slots(connection)
+    except ClusterError as error:
+        state.competing_primaries = _find_competing_primaries(cluster)
+        if state.competing_primaries:
+            state.problems.append(split_brain.build_split_brain_error(cluster, state.competing_primaries))
+        else:
+            state.problems.append(error)
+    state.paused_replicas = cluster._find_paused_replicas()
+    state.problems += state.paused_replicas.values()
+    state.problems += map(ClusterError, disconnection.describe_leftovers(cluster.nodes))
+    return state
+
+
+def _find_competing_primaries(cluster: Cluster) -> list[split_brain.CompetingPrimary]:
+    if not PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
+        return []
+    try:
+        return split_brain.find_competing_primaries(cluster)
+    except ClusterError:  # a primary may have failed in the meantime
+        return []
+
+
+def _find_killed_run_errors(cluster: Cluster) -> list[ClusterError]:
+    """Return a list with one error if a killed run has left the servers running; otherwise an empty list."""
+    run = find_killed_run_of_cluster(cluster.provider, cluster.name)
+    if not run or not has_running_node(cluster):
+        return []
+    remedies = [cluster._make_remedy("down", "stops them"), cluster._make_remedy("up", "keeps them")]
+    return [ClusterError(f"run {run} was killed and left its servers running", remedy=remedies)]
 
 
 def _describe_subscription_errors(cluster: Cluster, nodes: Sequence[dict[str, Any]]) -> list[str]:

@@ -3,6 +3,7 @@
 import contextlib
 import sys
 import time
+from collections.abc import Mapping
 from pathlib import Path
 
 import click
@@ -59,67 +60,90 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
             return
         elapsed_ms[kind] = details["took_ms"]
         if not as_json:
-            lines = build_event(kind, **details).describe().splitlines()
-            click.echo(f"{kind:<10} {float(str(details['took_ms'])):7.0f} ms   {lines[0]}")
-            for line in lines[1:]:
-                click.echo(f"{'':<24}{line}")
+            _print_step(kind, details)
 
     with contextlib.closing(FailoverSteps(cluster, old or None, policy, log=report_step_duration, quiet=True)) as steps:
         old_primary = steps.old
         if steps.is_old_primary_serving_again():
             steps.abort()
-            unresponsive = [name for name, role in cluster.roles().items() if role is None]
-            followers = "the replicas that respond" if unresponsive else "its replicas"
-            messages = [f"{old_primary.name} responds as primary again: the failover is aborted, {followers} follow it"]
-            messages += [
-                f"{name} does not respond, and commits that need it wait; {_format_rejoin_hint(cluster, name)}"
-                for name in unresponsive
-            ]
-            aborted = {"primary": old_primary.name, "given_up": True, "unresponsive": unresponsive}
-            print_result(as_json, aborted, *messages, indent=None)
+            _print_aborted_failover(cluster, old_primary, as_json)
             return
-        new = steps.run()
-    decision, outcome = steps.decision, steps.outcome
-    assert outcome is not None
-    assert decision is not None
-    left_behind = {
-        node: f"{e.reason}; {error_text.format_remedies(e.remedies)}" for node, e in steps.left_behind.items()
-    }
+        new_primary = steps.run()
     lost_slots = steps.warn_about_logical_replication()
     if as_json:
-        content = {"primary": new.name, "given_up": False, "old": old_primary.name, "took_ms": elapsed_ms}
-        content |= {
-            "decision": [standing.as_json() for standing in decision.tabulate_candidates()],
-            "choices": decision.choices,
-        }
-        content |= {
-            "overridden": decision.refusals,
-            "left_behind": left_behind,
-            "lost": decision.loss and decision.loss.as_json(),
-            "lost_commits": outcome.lost_commits,
-            "lost_is_upper_bound": outcome.is_upper_bound,
-            "unreplicated_commits": outcome.unreplicated_commits,
-            "unproven": decision.unproven or None,
-            "unconfirmed": decision.unconfirmed and decision.unconfirmed.as_json(),
-            "unresponsive": [survivor.name for survivor in decision.survivors if not survivor.answers],
-            "lost_logical_slots": lost_slots,
-            "weakened": steps.weakened or None,
-        }
-        print_result(as_json, content)
-        return
+        content = {"primary": new_primary.name, "given_up": False, "old": old_primary.name, "took_ms": elapsed_ms}
+        print_result(as_json, content | _build_json_outcome(steps, lost_slots))
+    else:
+        _print_outcome(cluster, steps, old_primary, new_primary)
+
+
+def _print_step(kind: str, details: Mapping[str, object]) -> None:
+    """Print a finished step of the failover, with its duration."""
+    lines = build_event(kind, **details).describe().splitlines()
+    click.echo(f"{kind:<10} {float(str(details['took_ms'])):7.0f} ms   {lines[0]}")
+    for line in lines[1:]:
+        click.echo(f"{'':<24}{line}")
+
+
+def _print_aborted_failover(cluster: Cluster, primary: Node, as_json: bool) -> None:
+    unresponsive = [name for name, role in cluster.roles().items() if role is None]
+    followers = "the replicas that respond" if unresponsive else "its replicas"
+    messages = [f"{primary.name} responds as primary again: the failover is aborted, {followers} follow it"]
+    for name in unresponsive:
+        hint = _format_rejoin_hint(cluster, name)
+        messages.append(f"{name} does not respond, and commits that need it wait; {hint}")
+    aborted = {"primary": primary.name, "given_up": True, "unresponsive": unresponsive}
+    print_result(as_json, aborted, *messages, indent=None)
+
+
+def _build_json_outcome(steps: FailoverSteps, lost_slots: list[str]) -> dict[str, object]:
+    """Return the decision and the losses of a finished failover as JSON values."""
+    decision, outcome = steps.decision, steps.outcome
+    assert decision is not None
+    assert outcome is not None
+    return {
+        "decision": [standing.as_json() for standing in decision.tabulate_candidates()],
+        "choices": decision.choices,
+        "overridden": decision.refusals,
+        "left_behind": _describe_nodes_left_behind(steps),
+        "lost": decision.loss and decision.loss.as_json(),
+        "lost_commits": outcome.lost_commits,
+        "lost_is_upper_bound": outcome.is_upper_bound,
+        "unreplicated_commits": outcome.unreplicated_commits,
+        "unproven": decision.unproven or None,
+        "unconfirmed": decision.unconfirmed and decision.unconfirmed.as_json(),
+        "unresponsive": [survivor.name for survivor in decision.survivors if not survivor.answers],
+        "lost_logical_slots": lost_slots,
+        "weakened": steps.weakened or None,
+    }
+
+
+def _print_outcome(cluster: Cluster, steps: FailoverSteps, old: Node, new: Node) -> None:
+    """Print the nodes that do not follow the new primary, the losses, the warnings, and how to rejoin the old one."""
+    decision, outcome = steps.decision, steps.outcome
+    assert decision is not None
+    assert outcome is not None
     for survivor in decision.survivors:
         if not survivor.answers:
             click.echo(f"{survivor.name} does not respond; {_format_rejoin_hint(cluster, survivor.name)}")
-    for node, reason in left_behind.items():
+    for node, reason in _describe_nodes_left_behind(steps).items():
         click.echo(f"{node} does not follow {new.name}: {reason}")
     if decision.loss:
-        click.echo(f"lost: {decision.loss}; only {decision.loss.node or old_primary.name} has them, until it rejoins")
+        click.echo(f"lost: {decision.loss}; only {decision.loss.node or old.name} has them, until it rejoins")
     elif outcome.loss_message:
         click.echo(outcome.loss_message)
     for warning in filter(None, (*outcome.warnings, steps.weakened)):
         click.echo(warning)
-    rejoin_remedy = cluster._make_remedy("rejoin", f"makes {old_primary.name} its replica", node=old_primary.name)
+    rejoin_remedy = cluster._make_remedy("rejoin", f"makes {old.name} its replica", node=old.name)
     click.echo(f"{new.name} is the primary; {error_text.format_remedies([rejoin_remedy])}")
+
+
+def _describe_nodes_left_behind(steps: FailoverSteps) -> dict[str, str]:
+    """Return node name -> why it does not follow the new primary, and the remedy."""
+    return {
+        node: f"{error.reason}; {error_text.format_remedies(error.remedies)}"
+        for node, error in steps.left_behind.items()
+    }
 
 
 def _format_rejoin_hint(cluster: Cluster, node: str) -> str:

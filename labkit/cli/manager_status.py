@@ -39,29 +39,47 @@ def read_manager_status(
         "primary": None,
         "members": [],
     }
-    agents = {f"{cluster.title} of {node}": agent for node, agent in cluster.agents.items()}
-    agents |= {agent.name: agent for agent in cluster.stores}
-    states = {title: _describe_agent_problem(agent) for title, agent in agents.items()}
-    if not any(roles.values()) and set(states.values()) <= {"has ended"}:
+    agent_problems = _describe_agent_problems(cluster)
+    have_agents_ended = all(problem == "has ended" for problem in agent_problems.values())
+    if have_agents_ended and not any(roles.values()):
         return status, []  # the whole cluster is stopped
     problems: list[LabkitError] = []
     if record and not record.ready:
         remedy = cluster._make_remedy("up", "finishes the adoption")
         problems.append(ClusterError(f"{cluster.title} was interrupted while adopting the cluster", remedy=remedy))
-    if not_working := [f"{title} {state}" for title, state in states.items() if state]:
+    not_working = [f"{title} {problem}" for title, problem in agent_problems.items() if problem]
+    if not_working:
         problems.append(ClusterError(", ".join(not_working), remedy=cluster._make_remedy("up", "starts it again")))
     try:
         members = cluster.members()
     except ClusterError as error:
         return status, [*problems, error]
+    leader = next((member.node for member in members if member.role == "primary"), None)
     status["members"] = [asdict(member) for member in members]
-    status["primary"] = leader = next((member.node for member in members if member.role == "primary"), None)
-    primaries = [node for node, role in roles.items() if role == "primary"]
-    if primaries != ([leader] if leader else []):
-        reported = " and ".join(primaries) or "no node"
-        reason = f"{cluster.title} reports {leader or 'no node'} as primary, but the servers report {reported}"
-        problems.append(ClusterError(reason))
+    status["primary"] = leader
+    problems += _find_leader_mismatch(cluster, leader, roles)
     return status, problems
+
+
+def _find_leader_mismatch(
+    cluster: ManagedCluster, leader: str | None, roles: Mapping[str, str | None]
+) -> list[ClusterError]:
+    """Return a list with one error if the manager and the servers disagree on the primary; otherwise an empty list."""
+    primaries = [node for node, role in roles.items() if role == "primary"]
+    if not leader and not primaries:
+        return []
+    if primaries == [leader]:
+        return []
+    reported = " and ".join(primaries) or "no node"
+    reason = f"{cluster.title} reports {leader or 'no node'} as primary, but the servers report {reported}"
+    return [ClusterError(reason)]
+
+
+def _describe_agent_problems(cluster: ManagedCluster) -> dict[str, str]:
+    """Return title -> problem for each agent of the manager and each member of its DCS."""
+    agents = {f"{cluster.title} of {node}": agent for node, agent in cluster.agents.items()}
+    agents |= {agent.name: agent for agent in cluster.stores}
+    return {title: _describe_agent_problem(agent) for title, agent in agents.items()}
 
 
 def _describe_agent_problem(agent: BackgroundAgent) -> str:
