@@ -476,28 +476,47 @@ class ApiRequest:
             problems.append(f"weight: {self.weight!r:.60} is not a positive number")
         if self.read_only not in (True, False):
             problems.append("read_only: expected True or False")
-        if self._expect_body is not None:
-            if not (isinstance(self._expect_body, str) and self._expect_body):
-                problems.append("expect_body: expected the text that a response must contain")
-            headers = {name.lower(): text for name, text in (self.api._headers | self._headers).items()}
-            if problem := responses.describe_unreadable_encoding(headers.get("accept-encoding", "")):
-                problems.append(f"expect_body: {problem}")
-        for option, value in {"key": self.key, "sent_key": self.sent_key}.items():
-            if value is not None and not (isinstance(value, str) and value):
-                problems.append(f"{option}: expected the name of a JSON field")
-            elif value and self.read_only:
-                problems.append(f"{option}: applies only to a write, such as `post` without `read_only`")
-            elif value and SECRET_KEY_FIELD.search(value):
-                problems.append(f"{option}: {value!r} looks like a secret, and keys are stored; name another field")
+        problems += self._list_expect_body_problems()
+        problems += self._list_key_problems("key", self.key)
+        problems += self._list_key_problems("sent_key", self.sent_key)
         if self.key and self.sent_key:
             problems.append("key and sent_key exclude each other; use key if the response has the row's id")
         if isinstance(self.sent_key, str) and self.sent_key:
-            if (sent_value := find_field(self._fields, self.sent_key)) is None:
-                fields = ", ".join(list_json_fields(self._fields)) or "none"
-                problems.append(f"sent_key: the body has no field {self.sent_key!r}; its fields are {fields}")
-            elif not isinstance(sent_value, str) or not self._compiler.compile_json(sent_value).is_numbered:
-                problems.append(f"sent_key: {self.sent_key!r} must differ in every request; put {{n}} into its text")
+            problems += self._list_sent_field_problems(self.sent_key)
         return problems
+
+    def _list_expect_body_problems(self) -> list[str]:
+        if self._expect_body is None:
+            return []
+        problems = []
+        if not (isinstance(self._expect_body, str) and self._expect_body):
+            problems.append("expect_body: expected the text that a response must contain")
+        headers = {name.lower(): text for name, text in (self.api._headers | self._headers).items()}
+        if problem := responses.describe_unreadable_encoding(headers.get("accept-encoding", "")):
+            problems.append(f"expect_body: {problem}")
+        return problems
+
+    def _list_key_problems(self, option: str, field_name: object) -> list[str]:
+        """Check the value of the option `key` or `sent_key`."""
+        if field_name is None:
+            return []
+        if not isinstance(field_name, str) or not field_name:
+            return [f"{option}: expected the name of a JSON field"]
+        if self.read_only:
+            return [f"{option}: applies only to a write, such as `post` without `read_only`"]
+        if SECRET_KEY_FIELD.search(field_name):
+            return [f"{option}: {field_name!r} looks like a secret, and keys are stored; name another field"]
+        return []
+
+    def _list_sent_field_problems(self, sent_key: str) -> list[str]:
+        """Check that the request has the field `sent_key`, and that its value differs in every request."""
+        sent_value = find_field(self._fields, sent_key)
+        if sent_value is None:
+            fields = ", ".join(list_json_fields(self._fields)) or "none"
+            return [f"sent_key: the body has no field {sent_key!r}; its fields are {fields}"]
+        if not isinstance(sent_value, str) or not self._compiler.compile_json(sent_value).is_numbered:
+            return [f"sent_key: {sent_key!r} must differ in every request; put {{n}} into its text"]
+        return []
 
 
 def _parse_statuses(expect: object, problems: list[str]) -> frozenset[int]:

@@ -201,20 +201,27 @@ def _add_notebook_parameters(runs: list[dict[str, Any]], defaults: dict[str, Any
     An experiment has validated the notebook's parameters, so its own values apply. A load test's option may have the
     name of a parameter and yet another value, so there the notebook's values apply.
     """
-    loads = [run["parameters"] for run in runs if run.get("experiment") == LOAD_TEST]
-    varied = [
-        name
-        for name in dict.fromkeys(name for options in loads for name in options)
-        if len({options[name] for options in loads if name in options}) > 1
-        and not (name == "seed" and any(options.get("seed_is_random") for options in loads))
-    ]
+    varied = _list_varied_options([run["parameters"] for run in runs if run.get("experiment") == LOAD_TEST])
     for run in runs:
+        of_run, of_notebook = run["parameters"], defaults | given
         if run.get("experiment") == LOAD_TEST:
-            options, of_notebook = run["parameters"], defaults | given
-            shared = [name for name in of_notebook if name in options]
-            differing = [f"{name}_of_run" for name in shared if options[name] != of_notebook[name]]
-            run["parameters"] = options | {f"{name}_of_run": options[name] for name in shared} | of_notebook
+            shared = [name for name in of_notebook if name in of_run]
+            renamed = {f"{name}_of_run": of_run[name] for name in shared}
+            differing = [f"{name}_of_run" for name in shared if of_run[name] != of_notebook[name]]
+            run["parameters"] = of_run | renamed | of_notebook
             run["changed"] = [*given, *defaults, *varied, *differing]
         else:
-            own = [name for name in given if name not in (*run["parameters"], "quick", "fail_if")]
-            run["parameters"], run["changed"] = defaults | given | run["parameters"], [*run["changed"], *own]
+            only_in_notebook = [name for name in given if name not in (*of_run, "quick", "fail_if")]
+            run["parameters"] = of_notebook | of_run
+            run["changed"] = [*run["changed"], *only_in_notebook]
+
+
+def _list_varied_options(loads: list[dict[str, Any]]) -> list[str]:
+    """List the options whose values differ between a notebook's load tests. A random seed does not count."""
+    values: dict[str, list[Any]] = {}
+    for options in loads:
+        for name, value in options.items():
+            values.setdefault(name, []).append(value)
+    if any(options.get("seed_is_random") for options in loads):
+        values.pop("seed", None)
+    return [name for name in values if len(set(values[name])) > 1]
