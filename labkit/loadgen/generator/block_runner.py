@@ -177,14 +177,48 @@ class BlockRunner:
         A block with a `batch` is a turn, which uses the connections that `interleaving.connect_arms` has opened.
         """
         planned.prepare_servers()
-        run, block_number = self.run, len(self.run.blocks)
-        cell, load, serving = planned.cell, planned.load, planned.target_provider
-        extra_table: Table | None = "scripts" if _records_names(load) else None
-        if planned.checked_share and uses_http(serving.targets) and not isinstance(load, ApiWorkload):
-            extra_table = "timings"
-        seed = self.seed + cell.round  # all arms of a round get the same arrival times, and the same SQL values
-        writes_stats = self.generators.is_local and not self.generators.uses_external_generator
-        live = self.live if self.live and writes_stats and self.live.is_tracked_per_second(planned.duration_s) else None
+        block_number, cell = len(self.run.blocks), planned.cell
+        live = self._get_history_tracked_per_second(planned)
+        spec = self._build_spec(planned, block_number, live)
+        live_files = self._list_live_files(spec, cell)
+        if live:
+            live.begin_block(cell, planned.arrivals, live_files)
+        progress = _BlockProgress(self, planned, spec, live)
+        try:
+            shards = self._run_on_generators(spec, cell, progress)
+        except LoadInterrupted as interrupt:
+            if interrupt.results:
+                self._record_block(spec, cell, interrupt.results)
+            raise
+        finally:
+            if spec.stop_file is not None:
+                spec.stop_file.unlink(missing_ok=True)
+            if live:
+                live.end_block(live_files)
+        progress.finish()
+        # Move the client's log of write transactions into the run's tables. Ctrl-C skips this step; the analysis then
+        # reads the log file instead.
+        if spec.write_log is not None:
+            client_write_log.move_write_log_to_table(spec.write_log, self.run, block_number)
+        block = self._record_block(spec, cell, shards)
+        if self.live and not live:
+            self.live.add_short_block(block)
+        return block
+
+    def _get_history_tracked_per_second(self, planned: ScheduledBlock[TargetProvider]) -> LiveHistory | None:
+        """Return the live history if the generators report to it every second during this block."""
+        if not self.generators.is_local or self.generators.uses_external_generator:
+            return None
+        if not self.live or not self.live.is_tracked_per_second(planned.duration_s):
+            return None
+        return self.live
+
+    def _build_spec(
+        self, planned: ScheduledBlock[TargetProvider], block_number: int, live: LiveHistory | None
+    ) -> LoadSpec:
+        run, load, serving = self.run, planned.load, planned.target_provider
+        extra_table = _choose_extra_table(planned)
+        seed = self.seed + planned.cell.round  # all arms of a round get the same arrival times, and the same SQL values
         spec = replace(
             build_block_spec(
                 run, block_number, load, serving.targets, planned.arrivals, planned.duration_s, self.timeout_s, seed
@@ -202,70 +236,84 @@ class BlockRunner:
             spec = replace(spec, workload=inserts, write_log=layout.write_log_path(run.path, block_number))
         if isinstance(serving, RoutingStrategy):
             spec = serving.apply_routing(spec)
-        files = self._list_live_files(spec, cell)
-        if live:
-            live.begin_block(cell, planned.arrivals, files)
-        length_s, began, progress_before_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.completed_units
+        return spec
+
+    def _run_on_generators(
+        self, spec: LoadSpec, cell: BlockSchedulePosition, progress: _BlockProgress
+    ) -> list[LoadStats]:
+        if cell.batch is None:
+            return self.generators.run_sharded_load(spec, progress.show, progress.on_start, progress.on_warmup_end)
+        turn = Turn(cell, spec, self.shards_in_turns)
+        return self.generators.run_on_each_worker(run_turn, turn, progress.show, progress.on_turn_start)
+
+    def _record_block(self, spec: LoadSpec, cell: BlockSchedulePosition, shards: Sequence[LoadStats]) -> LoadBlock:
         extra = {} if self.widened_by == 1 else {"widened_by": self.widened_by}
-        started_ns, is_warmup_open = 0, spec.max_warmup_s > spec.warmup_s
-
-        def extend_progress(warmup_end_ns: int) -> None:
-            nonlocal length_s
-            added_s = max(0.0, (warmup_end_ns - started_ns) / 1e9 + spec.duration_s - length_s)
-            length_s += added_s
-            self.bar.add_to_total(added_s)
-
-        def show_progress() -> None:
-            if started_ns and is_warmup_open:
-                extend_progress(time.monotonic_ns())
-            self.bar.update(progress_before_s + min(time.monotonic() - began, length_s))
-            if live:
-                live.update()
-            elif self.live and cell.batch is None:  # Redraw only between turns, because a short turn would be slowed.
-                self.live.update()
-
-        def on_start(start_ns: int) -> None:
-            nonlocal started_ns
-            started_ns = start_ns
-            self.on_block_start(start_ns + int(spec.warmup_s * 1e9), start_ns + int(length_s * 1e9))
-
-        def on_turn_start(start_ns: int) -> None:
-            delay_ns = _estimate_ramp_up_ns(planned) if self.samples_lead_in else int(spec.warmup_s * 1e9)
-            self.on_turn_start(start_ns + delay_ns, start_ns + int(length_s * 1e9))
-
-        def on_warmup_end(from_ns: int) -> None:
-            nonlocal is_warmup_open
-            is_warmup_open = False
-            extend_progress(from_ns)
-            self.on_block_start(from_ns, from_ns + int(spec.duration_s * 1e9))
-
-        try:
-            if cell.batch is None:
-                shards = self.generators.run_sharded_load(spec, show_progress, on_start, on_warmup_end)
-            else:
-                turn = Turn(cell, spec, self.shards_in_turns)
-                shards = self.generators.run_on_each_worker(run_turn, turn, show_progress, on_turn_start)
-        except LoadInterrupted as interrupt:
-            if interrupt.results:
-                run.record_blocks(build_block_record(run, spec, cell, interrupt.results, **extra))
-                _print_unstored_failures(run, cell.arm, interrupt.results)
-            raise
-        finally:
-            if spec.stop_file is not None:
-                spec.stop_file.unlink(missing_ok=True)
-            if live:
-                live.end_block(files)
-        self.bar.update(progress_before_s + length_s)
-        # Move the client's log of write transactions into the run's tables. Ctrl-C skips this step; the analysis then
-        # reads the log file instead.
-        if spec.write_log is not None:
-            client_write_log.move_write_log_to_table(spec.write_log, run, block_number)
-        block = build_block_record(run, spec, cell, shards, **extra)
-        run.record_blocks(block)
-        _print_unstored_failures(run, cell.arm, shards)
-        if self.live and not live:
-            self.live.add_short_block(block)
+        block = build_block_record(self.run, spec, cell, shards, **extra)
+        self.run.record_blocks(block)
+        _print_unstored_failures(self.run, cell.arm, shards)
         return block
+
+
+class _BlockProgress:
+    """Follows a running block: updates the progress bar and the live view, and reports the measurement window.
+
+    `live` is the live history if it tracks this block every second.
+    """
+
+    def __init__(
+        self, runner: BlockRunner, planned: ScheduledBlock[TargetProvider], spec: LoadSpec, live: LiveHistory | None
+    ) -> None:
+        self._runner, self._planned, self._spec, self._live = runner, planned, spec, live
+        self._length_s = spec.warmup_s + spec.duration_s
+        self._began_s = time.monotonic()
+        self._progress_before_s = runner.bar.completed_units
+        self._start_ns = 0
+        self._is_warmup_open = spec.max_warmup_s > spec.warmup_s
+
+    def show(self) -> None:
+        if self._start_ns and self._is_warmup_open:
+            self._extend_warmup(time.monotonic_ns())
+        self._runner.bar.update(self._progress_before_s + min(time.monotonic() - self._began_s, self._length_s))
+        is_turn = self._planned.cell.batch is not None
+        if self._live:
+            self._live.update()
+        elif self._runner.live and not is_turn:  # Redraw only between turns, because a short turn would be slowed.
+            self._runner.live.update()
+
+    def on_start(self, start_ns: int) -> None:
+        self._start_ns = start_ns
+        self._runner.on_block_start(start_ns + int(self._spec.warmup_s * 1e9), start_ns + int(self._length_s * 1e9))
+
+    def on_turn_start(self, start_ns: int) -> None:
+        if self._runner.samples_lead_in:
+            delay_ns = _estimate_ramp_up_ns(self._planned)
+        else:
+            delay_ns = int(self._spec.warmup_s * 1e9)
+        self._runner.on_turn_start(start_ns + delay_ns, start_ns + int(self._length_s * 1e9))
+
+    def on_warmup_end(self, from_ns: int) -> None:
+        self._is_warmup_open = False
+        self._extend_warmup(from_ns)
+        self._runner.on_block_start(from_ns, from_ns + int(self._spec.duration_s * 1e9))
+
+    def finish(self) -> None:
+        self._runner.bar.update(self._progress_before_s + self._length_s)
+
+    def _extend_warmup(self, end_ns: int) -> None:
+        """Lengthen the block and the progress bar for a warm-up that lasts until `end_ns`."""
+        added_s = max(0.0, (end_ns - self._start_ns) / 1e9 + self._spec.duration_s - self._length_s)
+        self._length_s += added_s
+        self._runner.bar.add_to_total(added_s)
+
+
+def _choose_extra_table(planned: ScheduledBlock[TargetProvider]) -> Table | None:
+    """Return the table that a block fills besides `ops`, if any."""
+    is_on_service = uses_http(planned.target_provider.targets) and not isinstance(planned.load, ApiWorkload)
+    if planned.checked_share and is_on_service:
+        return "timings"
+    if _records_names(planned.load):
+        return "scripts"
+    return None
 
 
 def _print_unstored_failures(run: Run, arm: str, shards: Sequence[LoadStats]) -> None:

@@ -194,21 +194,9 @@ class TemplateCompiler:
     ) -> RequestTemplate:
         """Compile a request. The API's `prefix`, `fixed_headers` and `cookies` are no templates. Raises BadInput."""
         self._secrets.clear()
-        path, mark, query = path.partition("?")
-        parts = [_literal(f"{method} {_quote_url(prefix)}"), self._compile(path, _encode_in_path, _quote_url)]
-        parts += [_literal(mark), self._compile(query, _encode_in_query, _quote_url), _literal(" HTTP/1.1\r\n")]
-        for name, _, value in (pair.partition("=") for pair in query.split("&")):
-            if SECRET_HTTP_FIELD.search(name):
-                self._secrets += [value, unquote_plus(value)]
+        parts = self._compile_request_line(method, prefix, path)
         fixed_secrets: list[Template] = []
-        defaults = {} if body is None else {"Content-Type": "application/json"}
-        if cookies:
-            defaults["Cookie"] = ""
-        # A form overrides the API's Content-Type, which is meant for its JSON requests.
-        form_type = {} if form is None else {"Content-Type": "application/x-www-form-urlencoded"}
-        layers = defaults, fixed_headers, form_type, headers
-        by_name = {name.lower(): (name, value) for layer in layers for name, value in layer.items()}
-        for name, value in by_name.values():
+        for name, value in _merge_headers(fixed_headers, headers, body, form, cookies):
             self.problems += list_header_problems(name, value)
             if name in headers:
                 parts += [_literal(f"{name}: "), self._compile(value, _encode_in_header)]
@@ -219,18 +207,38 @@ class TemplateCompiler:
             if cookies and name.lower() == "cookie":
                 parts.append(_literal(_format_missing_cookies(value, cookies)))
             parts.append(_literal("\r\n"))
-        if body is not None and form is not None:
-            self.problems.append("json and data exclude each other, because a request has one body")
-        compiled_body = None
-        if body is not None or form is not None:
-            compiled_body = self.compile_json(convert_to_json_value(body)) if form is None else self._compile_form(form)
-            parts.append(Template(b"Content-Length: %d\r\n\r\n%b", ()))
-        else:
-            parts.append(_literal("\r\n" if method == "GET" else "Content-Length: 0\r\n\r\n"))
+        compiled_body = self._compile_body(body, form)
+        parts.append(_build_end_of_head(method, has_body=compiled_body is not None))
         secrets = [self.compile_text(secret) for secret in self._secrets]
         if self.problems:
             raise BadInput(list(dict.fromkeys(self.problems)), subject="request")
         return RequestTemplate(_join(parts), compiled_body, self.row_count, (*fixed_secrets, *secrets))
+
+    def _compile_request_line(self, method: str, prefix: str, target: str) -> list[Template]:
+        """Compile a line such as `GET /api/user?id={id} HTTP/1.1`, and collect the secrets in its query."""
+        path, mark, query = target.partition("?")
+        parts = [
+            _literal(f"{method} {_quote_url(prefix)}"),
+            self._compile(path, _encode_in_path, _quote_url),
+            _literal(mark),
+            self._compile(query, _encode_in_query, _quote_url),
+            _literal(" HTTP/1.1\r\n"),
+        ]
+        for pair in query.split("&"):
+            name, _, value = pair.partition("=")
+            if SECRET_HTTP_FIELD.search(name):
+                self._secrets += [value, unquote_plus(value)]
+        return parts
+
+    def _compile_body(self, body: Any, form: Mapping[str, Any] | None) -> Template | None:
+        """Compile the form or the JSON body. Return None if the request has neither."""
+        if body is not None and form is not None:
+            self.problems.append("json and data exclude each other, because a request has one body")
+        if form is not None:
+            return self._compile_form(form)
+        if body is not None:
+            return self.compile_json(convert_to_json_value(body))
+        return None
 
     def compile_text(self, text: str) -> Template:
         """Compile text whose values need no encoding."""
@@ -344,6 +352,36 @@ def list_header_problems(name: str, value: str) -> list[str]:
     if name.lower() in ("content-length", "transfer-encoding"):
         return [f"headers: omit {name}, because labkit sets the length of the body"]
     return [f"headers: {name} has a line break or another control character"] if _CONTROL.search(value) else []
+
+
+def _merge_headers(
+    fixed_headers: Mapping[str, str],
+    headers: Mapping[str, str],
+    body: Any,
+    form: Mapping[str, Any] | None,
+    cookies: Mapping[str, str] | None,
+) -> list[tuple[str, str]]:
+    """Return a request's headers as (name, value). Its own `headers` override the API's, which override defaults."""
+    pairs = []
+    if body is not None:
+        pairs.append(("Content-Type", "application/json"))
+    if cookies:
+        pairs.append(("Cookie", ""))
+    pairs += fixed_headers.items()
+    if form is not None:  # A form overrides the API's Content-Type, which is meant for its JSON requests.
+        pairs.append(("Content-Type", "application/x-www-form-urlencoded"))
+    pairs += headers.items()
+    by_name = {name.lower(): (name, value) for name, value in pairs}
+    return list(by_name.values())
+
+
+def _build_end_of_head(method: str, *, has_body: bool) -> Template:
+    """Return the text after a request's headers. `RequestTemplate.render` fills in the body and its length."""
+    if has_body:
+        return Template(b"Content-Length: %d\r\n\r\n%b", ())
+    if method == "GET":
+        return _literal("\r\n")
+    return _literal("Content-Length: 0\r\n\r\n")
 
 
 def _format_missing_cookies(header: str, cookies: Mapping[str, str]) -> str:

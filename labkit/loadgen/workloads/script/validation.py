@@ -288,43 +288,67 @@ class _ScriptValidator:
         return step
 
     def _validate_statement(self, step: Statement, key: tuple[str, int]) -> Statement:
-        location, pgconn, prepared = f"{key[0]}:{step.line}", self._pgconn, b"asked_%d" % next(self._statement_numbers)
+        """Prepare a statement and try it. Return it with its parameter types and its result format filled in."""
+        script_name, _ = key
+        location = f"{script_name}:{step.line}"
+        prepared = b"asked_%d" % next(self._statement_numbers)
         if step.is_copy:
             self.problems.append(f"{location}: COPY is not supported")
             return step
-        step = step if self._replica else dataclasses.replace(step, types=self._infer_types(step))
+        if not self._replica:
+            step = dataclasses.replace(step, types=self._infer_types(step))
         result = self._prepare(step.sql, step.types, prepared)
-        unknown = [
-            name for name in dict.fromkeys(step.variables) if name not in self.names and not self._names_incomplete
-        ]
-        self.problems += [f"{location}: variable :{name} is used before it is set" for name in unknown]
+        unset_variables = self._list_unset_variables(step)
+        self.problems += [f"{location}: variable :{name} is used before it is set" for name in unset_variables]
         if result.status != pq.ExecStatus.COMMAND_OK:
-            location = _format_error_location(step, key[0], result)
+            location = _format_error_location(step, script_name, result)
             self.problems.append(f"{location}: {self._error_prefix}{_format_error(result, step)}")
-            self._names_incomplete = self._names_incomplete or step.variable_prefix is not None
+            if step.variable_prefix is not None:
+                self._names_incomplete = True
             return step
         if not self._replica:
             self.problems += [f"{location}: {reason}" for reason in self._find_pgbench_differences(step)]
-        pgconn.send_describe_prepared(prepared)
-        described = self._wait_for_result()
-        columns = {decode_text(described.fname(i) or b""): described.ftype(i) for i in range(described.nfields)}
-        self.problems += [
-            f"{location}: the result has no column {expected.column}, which is expected not to be null"
-            for expected in step.expects
-            if isinstance(expected, ExpectedNotNull) and expected.column not in columns
-        ]
+        columns = self._describe_columns(prepared)
+        self._check_expected_columns(step, columns, location)
+        # Encode the parameters first, because the statement's own \gset may overwrite their variables.
         parameters = [encode_parameter(self._variables.get(name)) for name in step.variables]
-        for column, kind in columns.items() if step.variable_prefix is not None else ():
-            self._record_assignment([name := f"{step.variable_prefix}{column}"])
-            self._string_variables.update([name] if kind in _TEXT_OIDS else [])
-            for variables in self._samples:
-                variables[name] = None if variables is self._variables else _SUBSTITUTE_VALUES.get(kind, "")
+        if step.variable_prefix is not None:
+            self._declare_result_variables(step.variable_prefix, columns)
         if step.begins_transaction:
             self._try_begin_statement(step, location)
-        elif not step.is_transaction_control and not unknown:
+        elif not step.is_transaction_control and not unset_variables:
             self._try_statement_read_only(step, prepared, key, parameters)
         binary = step.variable_prefix is None and self._text_only_types.isdisjoint(columns.values())
         return dataclasses.replace(step, binary=binary)
+
+    def _list_unset_variables(self, step: Statement) -> list[str]:
+        if self._names_incomplete:
+            return []
+        return [name for name in dict.fromkeys(step.variables) if name not in self.names]
+
+    def _describe_columns(self, prepared: bytes) -> dict[str, int]:
+        """Return name -> type OID for the result columns of a prepared statement."""
+        self._pgconn.send_describe_prepared(prepared)
+        described = self._wait_for_result()
+        return {decode_text(described.fname(i) or b""): described.ftype(i) for i in range(described.nfields)}
+
+    def _check_expected_columns(self, step: Statement, columns: Mapping[str, int], location: str) -> None:
+        for expected in step.expects:
+            if isinstance(expected, ExpectedNotNull) and expected.column not in columns:
+                self.problems.append(
+                    f"{location}: the result has no column {expected.column}, which is expected not to be null"
+                )
+
+    def _declare_result_variables(self, prefix: str, columns: Mapping[str, int]) -> None:
+        """Record the variables that a \\gset or \\aset sets, with stand-in values until the dry run returns a row."""
+        for column, kind in columns.items():
+            name = prefix + column
+            self._record_assignment([name])
+            if kind in _TEXT_OIDS:
+                self._string_variables.add(name)
+            for variables in self._samples:
+                variables[name] = _SUBSTITUTE_VALUES.get(kind, "")
+            self._variables[name] = None  # dry runs get NULL; the stand-in values only serve to infer types
 
     def _prepare(self, sql: str, types: Sequence[int], name: bytes = b"") -> pq.abc.PGresult:
         self._pgconn.send_prepare(name, sql.encode(errors="surrogateescape"), types)
@@ -396,45 +420,72 @@ class _ScriptValidator:
     ) -> None:
         """Run the statement in a read-only transaction, and record whether it writes or fails."""
         parameters, primary_sqlstate = self._trials.get(key, (values, b""))
+        result, allows_writes = self._execute_and_roll_back(step, parameters)
+        location = _format_error_location(step, key[0], result)
+        if allows_writes or step.may_allow_writes:
+            self.writes.append(f"{location}: the statement allows later statements to write")
+        if _get_sqlstate(result) in _WRITE_SQLSTATES:
+            self.writes.append(f"{location}: {_format_error(result)}")
+            # The read-only error hides any missing privilege. EXPLAIN checks privileges without running the statement.
+            result = self._explain_prepared(prepared, len(parameters))
+        sqlstate = _get_sqlstate(result)
+        if not self._replica:
+            self._trials[key] = parameters, sqlstate
+        if sqlstate:
+            problem = self._describe_failed_dry_run(step, result, primary_sqlstate)
+            if problem is not None:
+                self.problems.append(f"{location}: {problem}")
+        elif step.variable_prefix is not None and result.ntuples:
+            self._assign_last_row(step.variable_prefix, result)
+
+    def _execute_and_roll_back(
+        self, step: Statement, parameters: Sequence[bytes | None]
+    ) -> tuple[pq.abc.PGresult, bool]:
+        """Run a statement in a read-only transaction. Return its result, and whether it has switched writes on."""
         self._execute(b"BEGIN READ ONLY")
         types = parameter_types.choose_types_for_values(step.types, parameters)
         self._pgconn.send_query_params(step.sql.encode(), parameters, types)
         result = self._wait_for_result()
         writes_allowed = self._execute(_WRITES_ALLOWED)
         self._execute(b"ROLLBACK")
-        location = _format_error_location(step, key[0], result)
-        may_write = writes_allowed.status == pq.ExecStatus.TUPLES_OK and writes_allowed.get_value(0, 0) == b"t"
-        if may_write or step.may_allow_writes:
-            self.writes.append(f"{location}: the statement allows later statements to write")
+        return result, writes_allowed.status == pq.ExecStatus.TUPLES_OK and writes_allowed.get_value(0, 0) == b"t"
+
+    def _explain_prepared(self, prepared: bytes, parameter_count: int) -> pq.abc.PGresult:
+        """Run EXPLAIN EXECUTE with NULL for every parameter."""
+        sql = b"EXPLAIN EXECUTE " + prepared
+        if parameter_count:
+            sql += b"(%b)" % b", ".join([b"NULL"] * parameter_count)
+        return self._execute(sql)
+
+    def _describe_failed_dry_run(self, step: Statement, result: pq.abc.PGresult, primary_sqlstate: bytes) -> str | None:
+        """Return the problem that a dry run's error reveals, or None if the statement may be valid nevertheless."""
         sqlstate = _get_sqlstate(result)
-        if sqlstate in _WRITE_SQLSTATES:
-            self.writes.append(f"{location}: {_format_error(result)}")
-            # The read-only error hides any missing privilege. EXPLAIN checks privileges without running the statement.
-            nulls = b", ".join([b"NULL"] * len(parameters))
-            result = self._execute(b"EXPLAIN EXECUTE %b%b" % (prepared, b"(%b)" % nulls if nulls else b""))
-            sqlstate = _get_sqlstate(result)
-        if not self._replica:
-            self._trials[key] = parameters, sqlstate
-        may_be_invalid = sqlstate and not sqlstate.startswith(_UNRELATED_ERROR_CLASSES)
+        if sqlstate == _QUERY_CANCELED:
+            return f"no response within {self._timeout_s:g} s, the shorter of {_TIMEOUT_SOURCES}"
+        if sqlstate == _LOCK_NOT_AVAILABLE:
+            return "the statement waits for a lock that another session holds"
+        if sqlstate.startswith(_UNRELATED_ERROR_CLASSES):
+            return None
+        if self._replica and sqlstate != primary_sqlstate:
+            hint = "measure on the primary alone, or keep this script on the primary with a comment `-- writes`"
+            return f"{self._error_prefix}{_format_error(result)}; {hint}"
+        if sqlstate.startswith(_STATIC_ERROR_CLASSES):
+            return _format_error(result)
         # A valid statement can still fail in this dry run: its parameters are only sample values, or it depends on an
         # earlier write or SET that the dry run has rejected or rolled back.
-        is_realistic = not (step.variables or self.writes or self._settings_lost)
-        if sqlstate == _QUERY_CANCELED:
-            self.problems.append(
-                f"{location}: no response within {self._timeout_s:g} s, the shorter of {_TIMEOUT_SOURCES}"
-            )
-        elif sqlstate == _LOCK_NOT_AVAILABLE:
-            self.problems.append(f"{location}: the statement waits for a lock that another session holds")
-        elif self._replica and may_be_invalid and sqlstate != primary_sqlstate:
-            hint = "measure on the primary alone, or keep this script on the primary with a comment `-- writes`"
-            self.problems.append(f"{location}: {self._error_prefix}{_format_error(result)}; {hint}")
-        elif sqlstate.startswith(_STATIC_ERROR_CLASSES) or (may_be_invalid and is_realistic):
-            self.problems.append(f"{location}: {_format_error(result)}")
-        elif not sqlstate and step.variable_prefix is not None and result.ntuples:
-            for column in range(result.nfields):
-                if (value := result.get_value(result.ntuples - 1, column)) is not None:
-                    for variables in self._samples:
-                        variables[step.variable_prefix + decode_text(result.fname(column) or b"")] = decode_text(value)
+        if step.variables or self.writes or self._settings_lost:
+            return None
+        return _format_error(result)
+
+    def _assign_last_row(self, prefix: str, result: pq.abc.PGresult) -> None:
+        """Give the variables of a \\gset or \\aset the values in the result's last row, except for NULLs."""
+        for column in range(result.nfields):
+            value = result.get_value(result.ntuples - 1, column)
+            if value is None:
+                continue
+            name = prefix + decode_text(result.fname(column) or b"")
+            for variables in self._samples:
+                variables[name] = decode_text(value)
 
 
 def _get_sqlstate(result: pq.abc.PGresult) -> bytes:
