@@ -22,37 +22,73 @@ def narrate_moment(views: ServerViewBuilder, servers: Sequence[ServerView], at_n
     """Return the headline and the explanatory hint that a failover replay shows at the time `at_ns`."""
     record, tenure = views.record, views.losses.tenure_at(at_ns)
     primaries = [server.name for server in servers if server.role == "primary" and server.state == "up"]
-    step = next((text for since_ns, text in reversed(record.steps) if since_ns <= at_ns), "")
     if at_ns < record.fault_ns:
         return _narrate_before_fault(views, at_ns)
     if len(primaries) > 1:
-        discarded = [name for name in primaries if record.new in primaries and name != record.new]
-        hint = ""
-        if discarded:
-            hint = f"{record.new} remains the primary. Rows that are only on {join_with_and(discarded)} will be lost."
-        return (failure_span(f"{join_with_and(primaries)} are primaries at the same time."),), (hint,)
-    if primaries == [record.new] == [record.old] != [tenure.node]:
-        lost = _describe_loss(None if record.lost is None else RowCountBounds(record.lost, record.lost))
-        return (f"{record.old} is the only primary again. ", lost), (f"{tenure.node} was a primary for a while.",)
+        return _narrate_split_brain(record, primaries)
+    has_old_primary_prevailed = primaries == [record.old] and record.new == record.old
+    if has_old_primary_prevailed and tenure.node != record.old:
+        return _narrate_reverted_promotion(record, tenure.node)
     if tenure is not views.losses.tenures[0]:
-        # If the promotion time was not recorded, all we know is that it preceded the new primary's first commit. The
-        # text then reads "took over within 2 s" instead of "after 2 s".
-        preposition = "after" if record.samples or record.claims or record.promoted_ns else "within"
-        delay = format_duration((tenure.from_ns - _failure_time_ns(record)) / NS_PER_MS)
-        lost = _describe_loss(views.losses.estimate_lost_row_count(tenure, at_ns))
-        hint = _describe_state_after_promotion(views, servers, at_ns)
-        return (f"{tenure.node} took over {preposition} {delay}. ", lost), (hint,)
-    if not views.is_fault_active(at_ns) and primaries:
+        return _narrate_promotion(views, servers, at_ns)
+    if primaries and not views.is_fault_active(at_ns):
         adverb = "still" if record.fault_effect.state == "up" else "again"
         return (f"{record.old} is {adverb} the primary.",), (_describe_state_without_promotion(record),)
-    fault = f"{record.fault_effect.description.format(record.faulted_node)}."
     if not primaries or record.fault_effect.cuts == "everything":
-        stopped = views.is_fault_active(at_ns) and (
-            record.fault_effect.state != "up" or record.fault_effect.cuts == "everything"
-        )
-        cause = fault if stopped else "There is no primary."
-        return (failure_span(f"{cause} Nothing can be written."),), (step or "Which replica takes over?",)
-    return (bold_span(fault),), (step or f"{record.old} is the primary.",)
+        return _narrate_outage(views, at_ns)
+    hint = _describe_current_step(record, at_ns) or f"{record.old} is the primary."
+    return (bold_span(_describe_fault(record)),), (hint,)
+
+
+def _narrate_split_brain(record: FailoverRecord, primaries: Sequence[str]) -> tuple[RichText, RichText]:
+    headline = failure_span(f"{join_with_and(primaries)} are primaries at the same time.")
+    if record.new not in primaries:
+        return (headline,), ("",)
+    discarded = [name for name in primaries if name != record.new]
+    hint = f"{record.new} remains the primary. Rows that are only on {join_with_and(discarded)} will be lost."
+    return (headline,), (hint,)
+
+
+def _narrate_reverted_promotion(record: FailoverRecord, promoted_node: str) -> tuple[RichText, RichText]:
+    lost_rows = None if record.lost is None else RowCountBounds(record.lost, record.lost)
+    headline = (f"{record.old} is the only primary again. ", _describe_loss(lost_rows))
+    return headline, (f"{promoted_node} was a primary for a while.",)
+
+
+def _narrate_promotion(
+    views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int
+) -> tuple[RichText, RichText]:
+    record, tenure = views.record, views.losses.tenure_at(at_ns)
+    # If the promotion time was not recorded, all we know is that it preceded the new primary's first commit. The text
+    # then reads "took over within 2 s" instead of "after 2 s".
+    is_time_recorded = record.samples or record.claims or record.promoted_ns
+    preposition = "after" if is_time_recorded else "within"
+    delay = format_duration((tenure.from_ns - _failure_time_ns(record)) / NS_PER_MS)
+    lost = _describe_loss(views.losses.estimate_lost_row_count(tenure, at_ns))
+    hint = _describe_state_after_promotion(views, servers, at_ns)
+    return (f"{tenure.node} took over {preposition} {delay}. ", lost), (hint,)
+
+
+def _narrate_outage(views: ServerViewBuilder, at_ns: int) -> tuple[RichText, RichText]:
+    record = views.record
+    does_fault_stop_writes = record.fault_effect.state != "up" or record.fault_effect.cuts == "everything"
+    cause = "There is no primary."
+    if does_fault_stop_writes and views.is_fault_active(at_ns):
+        cause = _describe_fault(record)
+    hint = _describe_current_step(record, at_ns) or "Which replica takes over?"
+    return (failure_span(f"{cause} Nothing can be written."),), (hint,)
+
+
+def _describe_fault(record: FailoverRecord) -> str:
+    return f"{record.fault_effect.description.format(record.faulted_node)}."
+
+
+def _describe_current_step(record: FailoverRecord, at_ns: int) -> str:
+    """Return the sentence for the last step of the failover that had started by `at_ns`; empty if none had."""
+    for since_ns, text in reversed(record.steps):
+        if since_ns <= at_ns:
+            return text
+    return ""
 
 
 def _narrate_before_fault(views: ServerViewBuilder, at_ns: int) -> tuple[RichText, RichText]:

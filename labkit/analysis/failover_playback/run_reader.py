@@ -72,12 +72,20 @@ def _read_audited_trial(
 
     If the run has no `writes` table, commit times are estimated from `spans`: (node, first time, last time, row count).
     """
-    writes = run.table("writes", block=block.block) if run.has_table("writes", block.block) else None
-    confirmed = _estimate_evenly_spaced_rows(spans) if writes is None else _group_acknowledged_rows(writes)
-    # The WAL samples can bound the lost rows only together with exact commit times, which are in the `writes` table.
-    samples = {} if writes is None else _read_samples(run, block.block)
+    writes: pd.DataFrame | None = None
+    samples: dict[str, list[NodeSample]] = {}
+    rows_per_tx = 1
+    if run.has_table("writes", block.block):
+        writes = run.table("writes", block=block.block)
+        acknowledged = _group_acknowledged_rows(writes)
+        # The WAL samples can bound the lost rows only together with the exact commit times of the `writes` table.
+        samples = _read_samples(run, block.block)
+        if len(writes):
+            rows_per_tx = int(writes["rows"].max())
+    else:
+        acknowledged = _estimate_evenly_spaced_rows(spans)
     faults = [event for event in run._events_of(happened.FaultInjected) if event.block == block.block]
-    node_names = [*(node.name for node in run.record.nodes), block.old, *confirmed, *samples, block.new]
+    node_names = [*(node.name for node in run.record.nodes), block.old, *acknowledged, *samples, block.new]
     record = FailoverRecord(
         block=block.block,
         title=block.comparison_group_key,
@@ -89,88 +97,127 @@ def _read_audited_trial(
         from_ns=block.from_ns,
         fault_ns=block.fault_ns,
         to_ns=block.to_ns,
-        acknowledged=confirmed,
+        acknowledged=acknowledged,
         samples=samples,
         replication=block.replication,
-        rows_per_tx=int(writes["rows"].max()) if writes is not None and len(writes) else 1,
+        rows_per_tx=rows_per_tx,
         estimated=writes is None,
         lost=block.counts.lost if block.counts else None,
         back_ns=block.back_ns or NEVER_NS,
     )
-    views: dict[View, tuple[str | None, int | None]] = {"promoted": (block.new, record.lost)}
+    return dataclasses.replace(record, missing_rows=_read_missing_rows(run, block, record, writes))
+
+
+def _read_missing_rows(
+    run: Run, block: BuiltinFailoverBlock | ManagedFailoverBlock, record: FailoverRecord, writes: pd.DataFrame | None
+) -> dict[str, MissingRows]:
+    """Return the acknowledged rows that each audited node lacks: exactly if their keys were stored, else inferred."""
+    audits: list[tuple[View, str | None, int | None]] = [("promoted", block.new, record.lost)]
     if isinstance(block, BuiltinFailoverBlock):
-        others = (s.node for s in block.decision if s.answers and s.node != block.new and not s.replay_paused)
-        views["other"] = next(others, None), block.other_lost
-    missed = {}
-    for view, (node, rows) in views.items():
-        present_keys = None if writes is None else audit.read_present_keys(run, view, block.block)
-        if node and writes is not None and present_keys is not None:
+        audits.append(("other", _find_other_replica(block), block.other_lost))
+    missing_rows = {}
+    for view, node, lost_count in audits:
+        present_keys = None
+        if writes is not None:
+            present_keys = audit.read_present_keys(run, view, block.block)
+        if not node:
+            continue
+        if writes is not None and present_keys is not None:
             audited_nodes = run.table("survivors", ["node"], block.block, view)["node"]
-            missed[str(audited_nodes.iloc[0]) if len(audited_nodes) else node] = MissingRows(
-                _group_acknowledged_rows(writes, present_keys)
-            )
-        elif node and rows is not None:
-            missed[node] = MissingRows(_infer_lost_rows(block, confirmed, rows))
-    return dataclasses.replace(record, missing_rows=missed)
+            audited_node = str(audited_nodes.iloc[0]) if len(audited_nodes) else node
+            missing_rows[audited_node] = MissingRows(_group_acknowledged_rows(writes, present_keys))
+        elif lost_count is not None:
+            missing_rows[node] = MissingRows(_infer_lost_rows(block, record.acknowledged, lost_count))
+    return missing_rows
+
+
+def _find_other_replica(block: BuiltinFailoverBlock) -> str | None:
+    """Return the first replica that could have been promoted instead of the chosen one; None if there was none."""
+    for report in block.decision:
+        if report.answers and report.node != block.new and not report.replay_paused:
+            return report.node
+    return None
 
 
 def _infer_lost_rows(
-    block: BuiltinFailoverBlock | ManagedFailoverBlock, confirmed: Mapping[str, AcknowledgedRows], rows: int
+    block: BuiltinFailoverBlock | ManagedFailoverBlock, acknowledged: Mapping[str, AcknowledgedRows], rows: int
 ) -> dict[str, AcknowledgedRows]:
     """Infer which rows were lost when only their count n is known: assume the last n that the primary acknowledged."""
     lost = {block.old: rows}
     if isinstance(block, ManagedFailoverBlock):
-        lost = dict.fromkeys(confirmed, 0)
+        lost = dict.fromkeys(acknowledged, 0)
         for span in block.acknowledged:
             lost[span.node] += 0 if span.survived is None else span.rows - span.survived
-    tails = {node: confirmed[node].done_ns[-n:] for node, n in lost.items() if n and node in confirmed}
+    tails = {node: acknowledged[node].done_ns[-n:] for node, n in lost.items() if n and node in acknowledged}
     return {node: AcknowledgedRows(done_ns, done_ns) for node, done_ns in tails.items()}
 
 
 def _read_builtin_failover(run: Run, block: BuiltinFailoverBlock) -> FailoverRecord:
-    last_ns, first_ns = block.last_before_ns or block.fault_ns, block.first_after_ns or block.to_ns
-    total = block.counts.kept + block.counts.lost
-    rows_before_fault = min(total, round(block.rate_per_s * (min(last_ns, block.fault_ns) - block.from_ns) / 1e9))
-    spans = [
-        (block.old, block.from_ns, last_ns, rows_before_fault),
-        (block.new, first_ns, block.to_ns, total - rows_before_fault),
-    ]
-    record = _read_audited_trial(run, block, spans)
+    record = _read_audited_trial(run, block, _estimate_commit_spans(block))
     step_end_ns = {step: block.times.get(f"{step}_ns", block.promoted_ns) for step in failover_steps.FAILOVER}
-    events = [event for event in run._events_of(happened.StepEvent) if event.block == block.block]
-    held_back_ns = {
-        node: event.t_ns for event in events if isinstance(event, happened.ReplicasHeldBack) for node in event.nodes
-    }
-    detected_ns = [event.t_ns for event in events if isinstance(event, happened.FailureDetected)]
-    step_starts_ns = [detected_ns[0] if detected_ns else block.fault_ns, *(step_end_ns[step] for step in _STEP_TEXTS)]
-    texts = zip(step_starts_ns, _STEP_TEXTS.values(), strict=False)
-    samples, missed = (
-        {node: list(node_samples) for node, node_samples in record.samples.items()},
-        dict(record.missing_rows),
-    )
-    for report in block.decision:
-        lsn, at_ns = max(report.received or -1, report.replayed or -1), step_end_ns[failover_steps.SURVEY]
-        if report.node in missed:
-            since_ns = held_back_ns.get(report.node, at_ns)
-            missed[report.node] = MissingRows(missed[report.node].rows, lsn if lsn > 0 else None, since_ns)
-        # Add the WAL positions that the failover queried, because a whole failover can fit between two samples.
-        if report.answers and report.node in samples:
-            surveyed = NodeSample(
-                at_ns, at_ns, "replica", report.timeline, report.received or -1, report.replayed or -1
-            )
-            bisect.insort(samples[report.node], surveyed, key=lambda sample: sample.asked_ns)
-    return dataclasses.replace(
+    held_back_ns: dict[str, int] = {}
+    detection_times_ns = []
+    for event in run._events_of(happened.StepEvent):
+        if event.block != block.block:
+            continue
+        if isinstance(event, happened.ReplicasHeldBack):
+            held_back_ns |= dict.fromkeys(event.nodes, event.t_ns)
+        elif isinstance(event, happened.FailureDetected):
+            detection_times_ns.append(event.t_ns)
+    detected_ns = detection_times_ns[0] if detection_times_ns else block.fault_ns
+    record = dataclasses.replace(
         record,
         nodes=list(dict.fromkeys([*record.nodes, *(report.node for report in block.decision)])),
-        samples=samples,
-        missing_rows=missed,
         promoted_ns=block.promoted_ns,
         fenced_ns=step_end_ns[failover_steps.FENCE],
         follow_ns=step_end_ns[failover_steps.REPOINT],
         held_back_ns=held_back_ns,
-        steps=[(block.fault_ns, "The fault has not been detected yet."), *texts],
+        steps=_describe_builtin_steps(block.fault_ns, detected_ns, step_end_ns),
         is_builtin_failover=True,
     )
+    return _with_surveyed_positions(record, block, step_end_ns[failover_steps.SURVEY])
+
+
+def _estimate_commit_spans(block: BuiltinFailoverBlock) -> list[tuple[str, int, int, int]]:
+    """Divide a trial's rows between the old and the new primary, as (node, first time, last time, row count)."""
+    last_old_commit_ns = block.last_before_ns or block.fault_ns
+    first_new_commit_ns = block.first_after_ns or block.to_ns
+    total = block.counts.kept + block.counts.lost
+    writing_ns = min(last_old_commit_ns, block.fault_ns) - block.from_ns
+    rows_before_fault = min(total, round(block.rate_per_s * writing_ns / 1e9))
+    return [
+        (block.old, block.from_ns, last_old_commit_ns, rows_before_fault),
+        (block.new, first_new_commit_ns, block.to_ns, total - rows_before_fault),
+    ]
+
+
+def _describe_builtin_steps(
+    fault_ns: int, detected_ns: int, step_end_ns: Mapping[failover_steps.StepDefinition, int]
+) -> list[tuple[int, str]]:
+    """Return the start time and the sentence of each step. A step starts when the previous one ends."""
+    steps = [(fault_ns, "The fault has not been detected yet.")]
+    start_ns = detected_ns
+    for step, text in _STEP_TEXTS.items():
+        steps.append((start_ns, text))
+        start_ns = step_end_ns[step]
+    return steps
+
+
+def _with_surveyed_positions(record: FailoverRecord, block: BuiltinFailoverBlock, surveyed_ns: int) -> FailoverRecord:
+    """Add the WAL positions that the failover queried, because an entire failover can fit between two samples."""
+    samples = {node: list(node_samples) for node, node_samples in record.samples.items()}
+    missing_rows = dict(record.missing_rows)
+    for report in block.decision:
+        node = report.node
+        received, replayed = report.received or -1, report.replayed or -1
+        surveyed = NodeSample(surveyed_ns, surveyed_ns, "replica", report.timeline, received, replayed)
+        if node in missing_rows:
+            lsn = surveyed.wal_end if surveyed.wal_end > 0 else None
+            since_ns = record.held_back_ns.get(node, surveyed_ns)
+            missing_rows[node] = MissingRows(missing_rows[node].rows, lsn, since_ns)
+        if report.answers and node in samples:
+            bisect.insort(samples[node], surveyed, key=lambda sample: sample.asked_ns)
+    return dataclasses.replace(record, samples=samples, missing_rows=missing_rows)
 
 
 def _read_managed_failover(run: Run, block: ManagedFailoverBlock) -> FailoverRecord:
@@ -194,10 +241,10 @@ def _read_consistency_failover(run: Run, block: ConsistencyBlock) -> FailoverRec
     if has_sessions := run.has_table("sessions", block.block):
         operations = run.table("sessions", ["op", "node", "start_ns", "end_ns", "outcome"], block.block)
         writes = operations[operations["op"] == "write"].rename(columns={"start_ns": "intent_ns", "end_ns": "done_ns"})
-        confirmed = _group_acknowledged_rows(writes.assign(rows=1))
+        acknowledged = _group_acknowledged_rows(writes.assign(rows=1))
     else:
         commits = (item for item in block.served if item.what == "commits")
-        confirmed = _estimate_evenly_spaced_rows(
+        acknowledged = _estimate_evenly_spaced_rows(
             (item.node, item.from_ns, item.to_ns, item.operations) for item in commits
         )
     return FailoverRecord(
@@ -211,7 +258,7 @@ def _read_consistency_failover(run: Run, block: ConsistencyBlock) -> FailoverRec
         from_ns=block.from_ns,
         fault_ns=kills[0].from_ns,
         to_ns=block.to_ns,
-        acknowledged=confirmed,
+        acknowledged=acknowledged,
         samples=_read_samples(run, block.block) if has_sessions else {},
         estimated=not has_sessions,
         promoted_ns=block.promoted_ns,
@@ -225,14 +272,14 @@ def _read_routing_failover(run: Run, first: RouteBlock) -> FailoverRecord | None
     write_blocks = [
         block for block in trial if block.workload == names.APPEND_ROWS and run.has_table("ops", block.block)
     ]
-    confirmed = {}
+    acknowledged = {}
     if write_blocks:
         ops = pd.concat([run.table("ops", block=block.block).astype({"node": str}) for block in write_blocks])
         times = {"intent_ns": ops["start_ns"] + ops["wait_ns"], "done_ns": ops["start_ns"] + ops["latency_ns"]}
-        confirmed = _group_acknowledged_rows(ops.assign(rows=1, **times))
+        acknowledged = _group_acknowledged_rows(ops.assign(rows=1, **times))
     samples = _read_samples(run, first.block)
     primaries = [node for node, node_samples in samples.items() if node_samples[0].role == "primary"]
-    old = next(iter(primaries or sorted(confirmed, key=lambda node: confirmed[node].done_ns[0])), None)
+    old = next(iter(primaries or sorted(acknowledged, key=lambda node: acknowledged[node].done_ns[0])), None)
     if old is None or first.trouble_ns is None:
         return None
     return FailoverRecord(
@@ -246,7 +293,7 @@ def _read_routing_failover(run: Run, first: RouteBlock) -> FailoverRecord | None
         from_ns=first.from_ns,
         fault_ns=first.trouble_ns,
         to_ns=first.to_ns,
-        acknowledged=confirmed,
+        acknowledged=acknowledged,
         samples=samples,
     )
 

@@ -6,7 +6,7 @@ few samples do.
 
 import bisect
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from html import escape
 
@@ -73,44 +73,99 @@ def choose_frame_times(views: ServerViewBuilder) -> list[int]:
 
     Frames are placed only at events and samples, because the servers' state between those times is unknown.
     """
-    record, later_tenures = views.record, views.losses.tenures[1:]
-    key_times = [record.fault_ns, *record.held_back_ns.values(), *(tenure.from_ns for tenure in later_tenures)]
-    key_times += [int(tenure.acknowledged.done_ns[0]) for tenure in later_tenures if len(tenure.acknowledged.done_ns)]
-    key_times += [
-        int(rows.done_ns[-1]) for node, rows in record.acknowledged.items() if node != record.new and len(rows.done_ns)
-    ]
+    record = views.record
+    key_times = _list_key_times(views)
+    recovery_times = _list_recovery_times(views)
+    first_ns = _choose_start_ns(record, key_times)
+    last_ns = _choose_end_ns(views, first_ns, key_times, recovery_times)
+
+    sample_times = _list_sample_times(record, first_ns, last_ns)
+    times = _select_evenly_spaced_times(sample_times, first_ns, last_ns)
+    for key_ns in key_times:  # Near these events, every sample becomes a frame.
+        start = bisect.bisect(sample_times, key_ns - _DENSE_WINDOW_NS)
+        end = bisect.bisect(sample_times, key_ns + _DENSE_WINDOW_NS)
+        times.update(sample_times[start:end])
+
+    times.update(key_times, recovery_times)
+    times.update(step_ns for step_ns, _ in record.steps)
+    times.update(tenure.from_ns - NS_PER_MS for tenure in views.losses.tenures[1:])  # just before each promotion
+    if not record.samples:
+        times.update([record.follow_ns, record.to_ns, last_ns])
+    return _keep_one_time_per_millisecond(at_ns for at_ns in times if first_ns <= at_ns <= last_ns)
+
+
+def _list_key_times(views: ServerViewBuilder) -> list[int]:
+    """List the times of the events that a replay must show.
+
+    These are the fault, the start of each induced lag, each promotion, each promoted node's first commit, and each
+    former primary's last commit.
+    """
+    record = views.record
+    times = [record.fault_ns, *record.held_back_ns.values()]
+    for tenure in views.losses.tenures[1:]:
+        times.append(tenure.from_ns)
+        if len(tenure.acknowledged.done_ns):
+            times.append(int(tenure.acknowledged.done_ns[0]))
+    for node, rows in record.acknowledged.items():
+        if node != record.new and len(rows.done_ns):
+            times.append(int(rows.done_ns[-1]))
+    return times
+
+
+def _list_recovery_times(views: ServerViewBuilder) -> list[int]:
+    """List the times at which the fault was removed, the failed node came back, and that node rejoined as a replica."""
+    record = views.record
     # Ignore events long after the writers stopped: they would squeeze the failover into a corner of the time slider.
     latest_ns = record.to_ns + (record.to_ns - record.from_ns) // 2
-    recovery_times = [at_ns for at_ns in (record.healed_ns, views.recovered_ns, record.back_ns) if at_ns < latest_ns]
-    sample_times = sorted({sample.asked_ns for samples in record.samples.values() for sample in samples})
-    first_ns = max(
-        record.from_ns,
-        min(key_times) - _MARGIN_NS,
-        *(min(samples[0].asked_ns, record.from_ns + NS_PER_SECOND) for samples in record.samples.values()),
-    )
+    return [at_ns for at_ns in (record.healed_ns, views.recovered_ns, record.back_ns) if at_ns < latest_ns]
+
+
+def _choose_start_ns(record: FailoverRecord, key_times: Sequence[int]) -> int:
+    """Choose the start of the replay: shortly before the first event, and no later than the fault."""
     # Start a little after the writers did, so that the first frame has earlier rows to compute a write rate from.
-    first_ns = min(max(first_ns, record.from_ns + 2 * _STEP_NS), record.fault_ns)
-    last_ns = max(key_times + recovery_times) + _MARGIN_NS if later_tenures or recovery_times else record.to_ns
-    last_ns = max(min(last_ns, max(record.to_ns, *recovery_times, first_ns)), *key_times)
-    sample_times = [
-        at_ns for at_ns in sample_times or range(first_ns, last_ns + 1, _STEP_NS) if first_ns <= at_ns <= last_ns
-    ]
-    even_indexes = np.searchsorted(sample_times, np.linspace(first_ns, last_ns, _EVENLY_SPACED_FRAMES))
-    frame_times = {sample_times[min(index, len(sample_times) - 1)] for index in even_indexes.tolist() if sample_times}
-    for key_ns in key_times:
-        start, end = (bisect.bisect(sample_times, key_ns + offset) for offset in (-_DENSE_WINDOW_NS, _DENSE_WINDOW_NS))
-        frame_times.update(sample_times[start:end])
-    events = {
-        *key_times,
-        *recovery_times,
-        *(at_ns for at_ns, _ in record.steps),
-        *(tenure.from_ns - NS_PER_MS for tenure in later_tenures),
-    }
-    events |= {record.follow_ns, record.to_ns, last_ns} if not record.samples else set()
-    # Frame times are stored in milliseconds. Of two frames in the same millisecond, keep the later.
-    candidates = sorted(at_ns for at_ns in frame_times | events if first_ns <= at_ns <= last_ns)
-    kept = [candidates[-1]]
-    for at_ns in reversed(candidates):
+    start_ns = max(min(key_times) - _MARGIN_NS, record.from_ns + 2 * _STEP_NS)
+    for samples in record.samples.values():  # Wait up to a second for each node's first sample.
+        start_ns = max(start_ns, min(samples[0].asked_ns, record.from_ns + NS_PER_SECOND))
+    return min(start_ns, record.fault_ns)
+
+
+def _choose_end_ns(
+    views: ServerViewBuilder, first_ns: int, key_times: Sequence[int], recovery_times: Sequence[int]
+) -> int:
+    """Choose the end of the replay: shortly after the last event or, if nothing recovered, when the writers stopped."""
+    record = views.record
+    has_promotion = len(views.losses.tenures) > 1
+    end_ns = record.to_ns
+    if has_promotion or recovery_times:
+        end_ns = max([*key_times, *recovery_times]) + _MARGIN_NS
+    recorded_until_ns = max(record.to_ns, first_ns, *recovery_times)
+    end_ns = min(end_ns, recorded_until_ns)
+    return max(end_ns, *key_times)
+
+
+def _list_sample_times(record: FailoverRecord, first_ns: int, last_ns: int) -> list[int]:
+    """List the times of all nodes' samples within a span, in order. For a run without samples, use a regular grid."""
+    times: set[int] = set()
+    for samples in record.samples.values():
+        times.update(sample.asked_ns for sample in samples)
+    if not times:
+        return list(range(first_ns, last_ns + 1, _STEP_NS))
+    return sorted(at_ns for at_ns in times if first_ns <= at_ns <= last_ns)
+
+
+def _select_evenly_spaced_times(sample_times: Sequence[int], first_ns: int, last_ns: int) -> set[int]:
+    """Select the next sample after each point of an even grid over a span, or the last sample if none follows."""
+    if not sample_times:
+        return set()
+    indexes = np.searchsorted(sample_times, np.linspace(first_ns, last_ns, _EVENLY_SPACED_FRAMES))
+    return {sample_times[min(index, len(sample_times) - 1)] for index in indexes.tolist()}
+
+
+def _keep_one_time_per_millisecond(times: Iterable[int]) -> list[int]:
+    """Sort the times. Of two that are less than 1 ms apart, keep the later: frame times are stored in milliseconds."""
+    latest_first = sorted(times, reverse=True)
+    kept = [latest_first[0]]
+    for at_ns in latest_first:
         if kept[-1] - at_ns >= NS_PER_MS:
             kept.append(at_ns)
     return kept[::-1]
@@ -210,31 +265,56 @@ def _select_trials(blocks: Sequence[Block]) -> list[tuple[str, Block]]:
     """Choose a few instructive trials, each with a short label."""
     trials = [block for block in blocks if isinstance(block, FailoverBlockBase)]
     if len(blocks) == 1 or not trials:
-        kinds = {getattr(block, "trouble", None) or block.comparison_group_key: block for block in reversed(blocks)}
-        return sorted(kinds.items(), key=lambda item: item[1].block)[:_MAX_CLIPS]
+        return _select_first_block_of_each_kind(blocks)[:_MAX_CLIPS]
+    chosen: dict[int, tuple[str, Block]] = {}
+    for label, trial in _find_notable_trials(trials).items():
+        chosen.setdefault(trial.block, (label, trial))
+    if len(trials) <= _MAX_CLIPS:  # There is room for the remaining trials too.
+        for trial in trials:
+            chosen.setdefault(trial.block, (f"Trial {trial.block}: {trial.fault}", trial))
+    return list(chosen.values())[:_MAX_CLIPS]
+
+
+def _select_first_block_of_each_kind(blocks: Sequence[Block]) -> list[tuple[str, Block]]:
+    """Select one block for each fault of a routing trial, or else for each comparison group, and label it with that."""
+    first_by_kind: dict[str, Block] = {}
+    for block in blocks:
+        kind = getattr(block, "trouble", None) or block.comparison_group_key
+        first_by_kind.setdefault(kind, block)
+    return sorted(first_by_kind.items(), key=lambda item: item[1].block)
+
+
+def _find_notable_trials(trials: Sequence[FailoverBlockBase]) -> dict[str, FailoverBlockBase]:
+    """Return the trial that best fits each label, if any does. The most instructive labels come first."""
     losing = [trial for trial in trials if _count_lost_rows(trial)]
-    lossless = [trial for trial in trials if trial.counts and not _count_lost_rows(trial) and trial.new != trial.old]
+    lossless = [trial for trial in trials if _is_lossless_promotion(trial)]
     sync_losing = [trial for trial in losing if trial.replication.guaranteed_replicas]
     sync_lossless = [trial for trial in lossless if trial.replication.guaranteed_replicas]
     async_lossless = [trial for trial in lossless if not trial.replication.guaranteed_replicas]
-    criteria: list[tuple[str, Sequence[FailoverBlockBase], Callable[[FailoverBlockBase], object]]] = [
-        ("Synchronous, yet rows lost", sync_losing, _count_lost_rows),
-        ("Most rows lost", losing, _count_lost_rows),
-        ("Synchronous, none lost", sync_lossless, _rank_lossless_trial),
-        ("Two primaries", [trial for trial in trials if _count_split_brain_rows(trial)], _count_split_brain_rows),
-        ("Fewest rows lost", losing, lambda trial: -_count_lost_rows(trial)),
-        ("Longest outage", trials, _outage_ms),
-        ("Asynchronous, none lost", async_lossless, _rank_lossless_trial),
-        ("Shortest outage", trials, lambda trial: -_outage_ms(trial)),
-    ]
-    chosen: dict[int, tuple[str, Block]] = {}
-    for label, candidates, key in criteria:
-        if candidates:
-            best = max(candidates, key=key)  # type: ignore[arg-type]
-            chosen.setdefault(best.block, (label, best))
-    for trial in trials if len(trials) <= _MAX_CLIPS else ():
-        chosen.setdefault(trial.block, (f"Trial {trial.block}: {trial.fault}", trial))
-    return list(chosen.values())[:_MAX_CLIPS]
+    split_brain = [trial for trial in trials if _count_split_brain_rows(trial)]
+    notable: dict[str, FailoverBlockBase] = {}
+    if sync_losing:
+        notable["Synchronous, yet rows lost"] = max(sync_losing, key=_count_lost_rows)
+    if losing:
+        notable["Most rows lost"] = max(losing, key=_count_lost_rows)
+    if sync_lossless:
+        notable["Synchronous, none lost"] = max(sync_lossless, key=_rank_lossless_trial)
+    if split_brain:
+        notable["Two primaries"] = max(split_brain, key=_count_split_brain_rows)
+    if losing:
+        notable["Fewest rows lost"] = min(losing, key=_count_lost_rows)
+    notable["Longest outage"] = max(trials, key=_outage_ms)
+    if async_lossless:
+        notable["Asynchronous, none lost"] = max(async_lossless, key=_rank_lossless_trial)
+    notable["Shortest outage"] = min(trials, key=_outage_ms)
+    return notable
+
+
+def _is_lossless_promotion(trial: FailoverBlockBase) -> bool:
+    """Return whether another node became the primary, and the audit found no lost rows."""
+    if not trial.counts:
+        return False
+    return trial.new != trial.old and not trial.counts.lost
 
 
 def _count_lost_rows(trial: FailoverBlockBase) -> int:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.animation import PotentialLoss, RichText, ServerView, failure_span
-from labkit.analysis.failover_playback.failover_record import NEVER_NS, NS_PER_MS, FailoverRecord
+from labkit.analysis.failover_playback.failover_record import NEVER_NS, NS_PER_MS, FailoverRecord, NodeSample
 from labkit.analysis.failover_playback.loss_bounds import LossEstimator, RowCountBounds
 
 _DEMOTED_CAPTION = "no longer the primary"
@@ -32,7 +32,8 @@ class ServerViewBuilder:
             if view.name == tenure.node and view.role == "replica":
                 view = replace(self._with_primary_rows(view, rows, 0), caption=view.caption or _DEMOTED_CAPTION)
             elif view.name == tenure.node:
-                view = self._with_primary_rows(view, rows, tenure.acknowledged.count_until(at_ns) * is_split)
+                diverged_rows = tenure.acknowledged.count_until(at_ns) if is_split else 0
+                view = self._with_primary_rows(view, rows, diverged_rows)
             elif view.role == "primary":
                 own_rows = losses.acknowledged_count(at_ns) - tenure.acknowledged.count_until(at_ns)
                 view = self._with_primary_rows(view, own_rows, lost.low if lost and view.state == "up" else 0)
@@ -47,39 +48,82 @@ class ServerViewBuilder:
 
     def _build_base_view(self, node: str, at_ns: int) -> ServerView:
         """Return a view with the node's role, state and WAL positions."""
-        record, observation = self.record, self.losses.estimate_node_state(node, at_ns)
-        faulted = node == record.faulted_node and self.is_fault_active(at_ns)
-        stopped = faulted and (record.fault_effect.state != "up" or record.is_builtin_failover)
-        sample = (
-            self.losses.last_sample(node, record.fault_ns) if stopped else observation.sample if observation else None
-        )
-        sample = sample or self.losses.last_sample(node, at_ns)
-        if stopped or at_ns < record.fault_ns:
-            is_primary = node == record.old
-        elif node == self.losses.tenure_at(at_ns).node != record.old:
-            is_primary = sample is None or sample.role == "primary" or not self._was_sampled_as_primary(node, at_ns)
-        elif not any(tenure.node == node and tenure.from_ns <= at_ns for tenure in self.losses.tenures):
-            is_primary = False
-        else:
-            is_primary = sample.role == "primary" if sample else self._claims_primary(node, at_ns)
+        record = self.record
+        observation = self.losses.estimate_node_state(node, at_ns)
+        is_stopped = self._is_stopped(node, at_ns)
+        sample = None
+        if is_stopped:
+            sample = self.losses.last_sample(node, record.fault_ns)
+        elif observation is not None:
+            sample = observation.sample
+        if sample is None:
+            sample = self.losses.last_sample(node, at_ns)
+
+        is_primary = self._is_shown_as_primary(node, sample, at_ns)
         view = ServerView(node, "primary" if is_primary else "replica")
         if sample is not None:
-            lsn = sample.flushed if is_primary and sample.flushed > 0 else sample.wal_end
-            replayed = sample.replayed if not is_primary and sample.replayed > 0 else None
-            # Around a promotion, the sample may still show the node's old role. Take the timeline only from a sample
-            # with the role that this frame shows.
-            same_role = (
-                sample if is_primary == (sample.role == "primary") else self.losses.last_sample(node, record.fault_ns)
-            )
-            timeline = same_role.timeline if same_role and is_primary == (same_role.role == "primary") else None
-            view = replace(view, timeline=timeline, wal_lsn=lsn if lsn > 0 else None, replayed_lsn=replayed)
-        if stopped and at_ns >= record.fenced_ns:
+            view = self._with_wal_positions(view, sample)
+
+        if is_stopped and at_ns >= record.fenced_ns:
             return replace(view, state="dead", caption="dead and fenced")
-        if stopped or (faulted and record.fault_effect.cuts == "everything"):
-            return replace(view, state=record.fault_effect.state, cut_off=record.fault_effect.cuts == "everything")
-        if sample is not None and (observation is None or (is_primary and self._stopped_before_promotion(node, at_ns))):
+        if self._is_faulted(node, at_ns) and record.fault_effect.cuts == "everything":
+            return replace(view, state=record.fault_effect.state, cut_off=True)
+        if is_stopped:
+            return replace(view, state=record.fault_effect.state)
+        if sample is None:  # A node that has never been sampled cannot be called unresponsive.
+            return view
+        if observation is None or (is_primary and self._stopped_before_promotion(node, at_ns)):
             return replace(view, state="dead", caption="unresponsive")
         return view
+
+    def _is_faulted(self, node: str, at_ns: int) -> bool:
+        return node == self.record.faulted_node and self.is_fault_active(at_ns)
+
+    def _is_stopped(self, node: str, at_ns: int) -> bool:
+        """Return whether the node is down, through the fault or because the built-in failover keeps it down."""
+        if not self._is_faulted(node, at_ns):
+            return False
+        return self.record.fault_effect.state != "up" or self.record.is_builtin_failover
+
+    def _is_shown_as_primary(self, node: str, sample: NodeSample | None, at_ns: int) -> bool:
+        """Return whether the frame at `at_ns` shows the node as a primary. A stopped node keeps its original role."""
+        record = self.record
+        if at_ns < record.fault_ns or self._is_stopped(node, at_ns):
+            return node == record.old
+        is_promoted = node == self.losses.tenure_at(at_ns).node and node != record.old
+        if is_promoted:
+            if sample is None or sample.role == "primary":
+                return True
+            return not self._was_sampled_as_primary(node, at_ns)
+        has_been_primary = any(tenure.node == node and tenure.from_ns <= at_ns for tenure in self.losses.tenures)
+        if not has_been_primary:
+            return False
+        if sample is None:
+            return self._claims_primary(node, at_ns)
+        return sample.role == "primary"
+
+    def _with_wal_positions(self, view: ServerView, sample: NodeSample) -> ServerView:
+        """Add the timeline, and the LSNs that apply to the view's role."""
+        view = replace(view, timeline=self._find_timeline(view, sample))
+        if view.role == "primary" and sample.flushed > 0:
+            view = replace(view, wal_lsn=sample.flushed)
+        elif sample.wal_end > 0:
+            view = replace(view, wal_lsn=sample.wal_end)
+        if view.role == "replica" and sample.replayed > 0:
+            view = replace(view, replayed_lsn=sample.replayed)
+        return view
+
+    def _find_timeline(self, view: ServerView, sample: NodeSample) -> int | None:
+        """Return the timeline from a sample with the view's role; None if there is no such sample.
+
+        Around a promotion, `sample` may show another role than the view does.
+        """
+        if _has_same_role(view, sample):
+            return sample.timeline
+        sample_before_fault = self.losses.last_sample(view.name, self.record.fault_ns)
+        if sample_before_fault is not None and _has_same_role(view, sample_before_fault):
+            return sample_before_fault.timeline
+        return None
 
     def _was_sampled_as_primary(self, node: str, at_ns: int) -> bool:
         """Return whether a sample has shown the newly promoted node as primary yet.
@@ -103,33 +147,53 @@ class ServerViewBuilder:
 
     def _with_upstream(self, view: ServerView, primaries: list[str], at_ns: int) -> ServerView:
         """Add the replica's upstream node, and whether WAL is streaming from it."""
+        observation = self.losses.estimate_node_state(view.name, at_ns)
+        if observation is None:
+            return self._with_inferred_upstream(view, primaries, at_ns)
+        upstream = self._find_sampled_upstream(observation.sample, primaries, at_ns)
+        return self._with_link(view, upstream, primaries, at_ns, is_streaming=observation.sample.streams)
+
+    def _find_sampled_upstream(self, sample: NodeSample, primaries: list[str], at_ns: int) -> str | None:
+        """Return the primary that a sampled replica follows. After a promotion, its timeline identifies the primary."""
+        tenure = self.losses.tenure_at(at_ns)
+        if tenure is self.losses.tenures[0]:
+            return tenure.node
+        if not sample.streams:
+            return None
+        if tenure.is_followed_by(sample):
+            return tenure.node
+        for other in self.losses.tenures:
+            if other.node in primaries and other.is_followed_by(sample):
+                return other.node
+        return None
+
+    def _with_inferred_upstream(self, view: ServerView, primaries: list[str], at_ns: int) -> ServerView:
+        """Infer the upstream node from the failover's events, for a replica that has no sample around `at_ns`."""
         record, tenure = self.record, self.losses.tenure_at(at_ns)
-        observation, is_first_tenure = (
-            self.losses.estimate_node_state(view.name, at_ns),
-            tenure is self.losses.tenures[0],
+        is_old_primary = view.name == record.old
+        repointed_ns = record.back_ns if is_old_primary else record.follow_ns
+        if is_old_primary and view.state == "up" and at_ns < repointed_ns:
+            return replace(view, caption=_DEMOTED_CAPTION)
+        if len(primaries) > 1:
+            return replace(view, caption="upstream not recorded")
+        if tenure is self.losses.tenures[0]:
+            is_streaming = at_ns < record.held_back_ns.get(view.name, NEVER_NS)
+            return self._with_link(view, tenure.node, primaries, at_ns, is_streaming=is_streaming)
+        if at_ns < repointed_ns < NEVER_NS:
+            return replace(view, follows=None, wire="cut")
+        return self._with_link(view, tenure.node, primaries, at_ns, is_streaming=True)
+
+    def _with_link(
+        self, view: ServerView, upstream: str | None, primaries: list[str], at_ns: int, *, is_streaming: bool
+    ) -> ServerView:
+        """Add the replication link from `upstream`. The link is intact only if a running primary can stream over it."""
+        record = self.record
+        is_partitioned = (
+            self.is_fault_active(at_ns) and record.fault_effect.cuts and record.faulted_node in (view.name, upstream)
         )
-        follows: str | None = tenure.node
-        if observation is not None:
-            streaming = observation.sample.streams
-            if not is_first_tenure and not (streaming and tenure.is_followed_by(observation.sample)):
-                others = [other for other in self.losses.tenures if other.node in primaries and other is not tenure]
-                upstreams = (other.node for other in others if streaming and other.is_followed_by(observation.sample))
-                follows = next(upstreams, None)
-        else:
-            streaming = not is_first_tenure or at_ns < record.held_back_ns.get(view.name, NEVER_NS)
-            since_ns = record.back_ns if view.name == record.old else record.follow_ns
-            if view.name == record.old and at_ns < since_ns and view.state == "up":
-                return replace(view, caption=_DEMOTED_CAPTION)
-            if len(primaries) > 1:
-                return replace(view, caption="upstream not recorded")
-            if not is_first_tenure and at_ns < since_ns < NEVER_NS:
-                follows = None
-        is_link_cut = (
-            self.is_fault_active(at_ns) and record.fault_effect.cuts and record.faulted_node in (view.name, follows)
-        )
-        return replace(
-            view, follows=follows, wire="whole" if streaming and follows in primaries and not is_link_cut else "cut"
-        )
+        if is_streaming and upstream in primaries and not is_partitioned:
+            return replace(view, follows=upstream, wire="whole")
+        return replace(view, follows=upstream, wire="cut")
 
     def _with_primary_rows(self, view: ServerView, rows: int, diverged_rows: int) -> ServerView:
         holds: RichText = ()
@@ -153,6 +217,10 @@ class ServerViewBuilder:
             holds = (f"at most {format_quantity(bounds.high, 'row')} missing",)
         at_most = None if bounds.is_exact else bounds.high
         return replace(view, price=PotentialLoss(bounds.low, not bounds.is_exact, at_most), holds=holds)
+
+
+def _has_same_role(view: ServerView, sample: NodeSample) -> bool:
+    return (view.role == "primary") == (sample.role == "primary")
 
 
 def _with_consistent_lsn(view: ServerView, views: list[ServerView]) -> ServerView:
