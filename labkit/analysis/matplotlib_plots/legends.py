@@ -38,34 +38,89 @@ def add_row_legend(
 
     `columns` has the title and the run's id for each Axes of the row.
     """
-    separate_colours(row, [artist for _, artist in entries])
-    for artist in (artist for ax in row for artist in (*ax.lines, *ax.patches)):
-        if artist.get_label() != _ASSIGNED_LABELS.get(artist):
-            DRAWN_TEXTS.pop(artist, None)  # Treat a renamed line as the user's own.
-    earlier = [artist for ax in row for artist in (*ax.lines, *ax.patches) if artist in DRAWN_TEXTS]
-    for name, artist in entries:
-        (title, run_id), suffix = columns[list(row).index(artist.axes)], f": {name}" if name else ""
-        is_ambiguous = any(DRAWN_TEXTS[other] == title + suffix for other in earlier)
-        DRAWN_TEXTS[artist] = (label or (run_id if is_ambiguous else title)) + suffix
-    users = _list_users_entries(row)
+    added = [artist for _, artist in entries]
+    separate_colours(row, added)
+    _forget_renamed_artists(row)
+    earlier = [artist for artist in _list_lines_and_patches(row) if artist in DRAWN_TEXTS]
+    _record_run_names(row, columns, entries, earlier, label)
+    users_entries = _list_users_entries(row)
+
+    ax = row[-1]
     options |= {"loc": "center left", "bbox_to_anchor": (1, 0.5)}
-    if label or earlier or (users and not all(name for name, _ in entries)):
-        entries = [(DRAWN_TEXTS[artist], artist) for artist in (*earlier, *(artist for _, artist in entries))]
+    has_unnamed_line = any(not name for name, _ in entries)
+    needs_run_names = label or earlier or (users_entries and has_unnamed_line)
+    if needs_run_names:
+        entries = [(DRAWN_TEXTS[artist], artist) for artist in (*earlier, *added)]
         for text, artist in entries:
             artist.set_label(text)
-        if row[-1].figure.figure.get_layout_engine() is None:  # Nothing would make room for a legend outside the Axes.
+        if ax.figure.figure.get_layout_engine() is None:  # Nothing would make room for a legend outside the Axes.
             options |= {"loc": "best", "bbox_to_anchor": None, "frameon": has_frame}
-    _ASSIGNED_LABELS.update({artist: artist.get_label() for _, artist in entries})
-    for twin in list_twins(row[-1]):  # Put each legend inside, next to its y axis. Outside, it would cover the ticks.
-        options.update(loc=f"center {row[-1].yaxis.get_label_position()}", bbox_to_anchor=None, frameon=has_frame)
-        if (legend := twin.get_legend()) and any(text in DRAWN_TEXTS for text in legend.get_texts()):
-            legend.set(loc=f"center {twin.yaxis.get_label_position()}", bbox_to_anchor=None, frame_on=has_frame)
-    entries = [*users, *{(text, read_colour(artist)): (text, artist) for text, artist in entries}.values()]
-    if any(text for text, _ in entries):
-        texts = add_literal_legend(row[-1], entries, **options).get_texts()
-        DRAWN_TEXTS.update({text: text.get_text() for text in texts[len(users) :]})
-        for users_text in texts[: len(users)]:
-            users_text.set_parse_math(mpl.rcParams["text.parse_math"])
+    for _, artist in entries:
+        _ASSIGNED_LABELS[artist] = artist.get_label()
+    for twin in list_twins(ax):  # Put each legend inside, next to its y axis. Outside, it would cover the ticks.
+        options.update(loc=f"center {ax.yaxis.get_label_position()}", bbox_to_anchor=None, frameon=has_frame)
+        _move_own_legend_inside(twin, has_frame)
+    _draw_legend(ax, users_entries, _drop_duplicate_entries(entries), options)
+
+
+def _list_lines_and_patches(row: Sequence[Axes]) -> list[Any]:
+    artists: list[Any] = []
+    for ax in row:
+        artists += [*ax.lines, *ax.patches]
+    return artists
+
+
+def _forget_renamed_artists(row: Sequence[Axes]) -> None:
+    """Treat a line that the user has renamed as the user's own."""
+    for artist in _list_lines_and_patches(row):
+        if artist.get_label() != _ASSIGNED_LABELS.get(artist):
+            DRAWN_TEXTS.pop(artist, None)
+
+
+def _record_run_names(
+    row: Sequence[Axes], columns: Sequence[tuple[str, str]], entries: LegendEntries, earlier: Sequence[Any], label: str
+) -> None:
+    """Record in `DRAWN_TEXTS` a text for each new artist that names its run, such as "replicas: pg2".
+
+    The run is named by `label`, or else by its column's title, or by its id if an earlier artist has that title.
+    """
+    earlier_texts = {DRAWN_TEXTS[artist] for artist in earlier}
+    for name, artist in entries:
+        title, run_id = columns[list(row).index(artist.axes)]
+        suffix = f": {name}" if name else ""
+        if label:
+            DRAWN_TEXTS[artist] = label + suffix
+        elif title + suffix in earlier_texts:
+            DRAWN_TEXTS[artist] = run_id + suffix
+        else:
+            DRAWN_TEXTS[artist] = title + suffix
+
+
+def _move_own_legend_inside(ax: Any, has_frame: bool) -> None:
+    """Move the Axes' legend next to its y axis, unless the user made that legend."""
+    legend = ax.get_legend()
+    if legend is not None and any(text in DRAWN_TEXTS for text in legend.get_texts()):
+        legend.set(loc=f"center {ax.yaxis.get_label_position()}", bbox_to_anchor=None, frame_on=has_frame)
+
+
+def _drop_duplicate_entries(entries: LegendEntries) -> LegendEntries:
+    """Keep one entry for each pair of text and colour, because the same line may appear in every column."""
+    unique = {}
+    for text, artist in entries:
+        unique[text, read_colour(artist)] = text, artist
+    return list(unique.values())
+
+
+def _draw_legend(ax: Axes, users_entries: LegendEntries, own_entries: LegendEntries, options: dict[str, Any]) -> None:
+    """Draw a legend of the user's entries, which may contain mathtext, followed by labkit's, which are plain text."""
+    entries = [*users_entries, *own_entries]
+    if not any(text for text, _ in entries):
+        return
+    texts = add_literal_legend(ax, entries, **options).get_texts()
+    for own_text in texts[len(users_entries) :]:
+        DRAWN_TEXTS[own_text] = own_text.get_text()
+    for users_text in texts[: len(users_entries)]:
+        users_text.set_parse_math(mpl.rcParams["text.parse_math"])
 
 
 def _list_users_entries(row: Any) -> LegendEntries:

@@ -122,43 +122,32 @@ def side_by_side(
     lines. A metric that was not measured is replaced by the reason. Raises BadInput, listing all invalid arguments.
     """
     columns = _select_columns(runs, workload, arm, request)
-    given_axes = None if ax is None and axes is None else np.array(ax if axes is None else axes, dtype=object)
+    given_axes = _to_axes_array(ax, axes)
     if metrics is None:
         names = _choose_default_metrics(columns, has_fixed_rows=given_axes is not None)
+    elif isinstance(metrics, str):
+        names = [metrics]
     else:
-        names = [metrics] if isinstance(metrics, str) else list(metrics)
+        names = list(metrics)
     _check_arguments(names, columns, given_axes, figsize)
-    grid = _create_axes_grid(len(names), columns, figsize) if given_axes is None else given_axes.reshape(len(names), -1)
     label = "" if label is None else str(label)
-    earlier = {artist for cell in grid[0] for artist in cell.get_children()}
+
+    grid = _create_axes_grid(len(names), columns, figsize) if given_axes is None else given_axes.reshape(len(names), -1)
+    earlier_artists = {artist for cell in grid[0] for artist in cell.get_children()}
     figure: Figure = grid[0, 0].figure.figure
     if figsize is not None:
         figure.set_size_inches(*figsize)
+
     has_frame = mpl.rcParams["legend.frameon"]
     with style_context(grid[0, 0]):
         for name, row in zip(names, grid.tolist(), strict=True):
-            metric = (PLOT_METRICS | _COLUMN_METRICS).get(name, PLOT_METRICS["errors"])
-            if name not in PLOT_METRICS and any(name in query_samples.read_query_samples(c.run) for c in columns):
-                entries, options = _draw_sampled_query(name, columns, row), {"labelspacing": 0.2}
-            elif metric.frame == "waits":
-                entries, options = _stack_wait_events(metric, columns, row, label), {"labelspacing": 0.2}
-            else:
-                entries, options = _draw_row(metric, columns, row, label), {}
-            add_row_legend(row, [(c.title, c.run.id) for c in columns], entries, label, has_frame, **options)
+            _draw_metric_with_legend(name, columns, row, label, has_frame=has_frame)
             for cell, column in zip(row, columns, strict=True):
-                end_s = column.requests["second"].iloc[-1] + column.requests["second"].iloc[0]
-                # Leave a margin after a kill that ends the load, or the edge would hide its line.
-                extend_view(cell, "x", 0, max([end_s, *(1.02 * (mark.x or 0.0) for mark in column.faults)]))
-                for mark in column.faults:
-                    line = cell.axvline(mark.x, linewidth=1.2, gid="fault", **_MARK_STYLES[mark.tone])
-                    line.set_color(adapt_colour(read_colour(line)))
-        _label_faults(grid[0], columns, earlier, label)
+                _extend_time_axis(cell, column)
+                _draw_fault_lines(cell, column)
+        _label_faults(grid[0], columns, earlier_artists, label)
         for cell, column in zip(grid[0], columns, strict=True):
-            title = wrap_text(column.title, 32)
-            if not cell.get_title() and cell.title not in DRAWN_TEXTS:
-                DRAWN_TEXTS[cell.set_title(title, fontweight="bold", parse_math=False)] = title
-            elif cell.get_title() == DRAWN_TEXTS.get(cell.title) != title:
-                cell.set_title("")  # The title named only the first run.
+            _set_column_title(cell, column)
         for cell in grid[-1]:
             set_default_label(cell.xaxis, "seconds")
     if isinstance(figure, FigureWithAltText):
@@ -228,6 +217,15 @@ def _select_columns(
     return columns
 
 
+def _to_axes_array(ax: Axes | None, axes: Any) -> Any:
+    """Return the Axes that the caller passed, as a NumPy array; None if the caller passed none."""
+    if axes is not None:
+        return np.array(axes, dtype=object)
+    if ax is not None:
+        return np.array(ax, dtype=object)
+    return None
+
+
 def _choose_default_metrics(columns: Sequence[_FigureColumn], *, has_fixed_rows: bool) -> list[str]:
     has_node_load = any(column.resources["node_load"].notna().any() for column in columns)
     names = ["throughput", "latency", "cpu", "memory", "disk", "node_load" if has_node_load else "load_average"]
@@ -289,6 +287,55 @@ def _create_axes_grid(rows: int, columns: Sequence[_FigureColumn], figsize: Figu
     )
     with style_context():
         return figure.subplots(rows, len(columns), sharex="col", sharey="row", squeeze=False, height_ratios=heights_in)
+
+
+def _draw_metric_with_legend(
+    name: str, columns: list[_FigureColumn], row: Sequence[Axes], label: str, *, has_frame: bool
+) -> None:
+    """Draw one row of the figure: a query of `sample=`, the stacked wait events, or the lines of any other metric."""
+    metric = (PLOT_METRICS | _COLUMN_METRICS).get(name, PLOT_METRICS["errors"])
+    legend_options = {}
+    if _is_sampled_query(name, columns):
+        entries = _draw_sampled_query(name, columns, row)
+        legend_options["labelspacing"] = 0.2
+    elif metric.frame == "waits":
+        entries = _stack_wait_events(metric, columns, row, label)
+        legend_options["labelspacing"] = 0.2
+    else:
+        entries = _draw_row(metric, columns, row, label)
+    titles_and_ids = [(column.title, column.run.id) for column in columns]
+    add_row_legend(row, titles_and_ids, entries, label, has_frame, **legend_options)
+
+
+def _is_sampled_query(name: str, columns: Sequence[_FigureColumn]) -> bool:
+    if name in PLOT_METRICS:
+        return False
+    return any(name in query_samples.read_query_samples(column.run) for column in columns)
+
+
+def _extend_time_axis(ax: Axes, column: _FigureColumn) -> None:
+    """Show the entire load and all its faults."""
+    seconds = column.requests["second"]
+    end_s = seconds.iloc[-1] + seconds.iloc[0]
+    for mark in column.faults:  # Leave a margin after a kill that ends the load, or the edge would hide its line.
+        end_s = max(end_s, 1.02 * (mark.x or 0.0))
+    extend_view(ax, "x", 0, end_s)
+
+
+def _draw_fault_lines(ax: Axes, column: _FigureColumn) -> None:
+    for mark in column.faults:
+        line = ax.axvline(mark.x or 0.0, linewidth=1.2, gid="fault", **_MARK_STYLES[mark.tone])
+        line.set_color(adapt_colour(read_colour(line)))
+
+
+def _set_column_title(ax: Axes, column: _FigureColumn) -> None:
+    """Title the Axes after its run. Keep a title of the user's, and remove one that names only an earlier run."""
+    title = wrap_text(column.title, 32)
+    shown_title, earlier_title = ax.get_title(), DRAWN_TEXTS.get(ax.title)
+    if not shown_title and earlier_title is None:
+        DRAWN_TEXTS[ax.set_title(title, fontweight="bold", parse_math=False)] = title
+    elif shown_title == earlier_title and shown_title != title:
+        ax.set_title("")
 
 
 def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes], label: str) -> LegendEntries:

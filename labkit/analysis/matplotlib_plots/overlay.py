@@ -57,23 +57,49 @@ def read_colour(artist: Any) -> str:
 
 def separate_colours(row: Sequence[Any], added: Sequence[Any]) -> None:
     """Recolour the `added` artists whose colour is in use in a row of Axes, and reserve their colours."""
-    row = [*row, *(twin for ax in row for twin in list_twins(ax))]
-    others = [artist for ax in row for artist in (*ax.lines, *ax.patches, *ax.collections) if artist not in added]
-    used = {read_colour(artist) for artist in others if artist.get_gid() != "fault"}
-    colours = {artist: read_colour(artist) for artist in added}
+    axes = list(row)
+    for ax in row:
+        axes += list_twins(ax)
+    used = _read_used_colours(axes, added)
+    added_by_colour: dict[str, list[Any]] = {}
+    for artist in added:
+        added_by_colour.setdefault(read_colour(artist), []).append(artist)
     if used:
-        palette = [*(adapt_colour(colour) for colour, _ in LINE_STYLES), *TABLEAU_COLORS]
-        for old in dict.fromkeys(colours.values()):
-            new = next((colour for colour in (old, *palette) if _is_distinct(colour, used)), old)
-            used.add(new)
-            for artist in (artist for artist in added if colours[artist] == old):
-                artist.set_color(new)
+        for old_colour, artists in added_by_colour.items():
+            new_colour = _choose_distinct_colour(old_colour, used)
+            used.add(new_colour)
+            for artist in artists:
+                artist.set_color(new_colour)
     if list_style_colours():
-        for ax in row:  # Advance the colour cycle, or the user's next `ax.plot` would repeat one of these colours.
-            for colour in list_next_colours(ax):
-                if _is_distinct(colour, [*used, *colours.values()]):
-                    break
-                advance_property_cycle(ax)
+        for ax in axes:
+            _skip_reserved_colours(ax, [*used, *added_by_colour])
+
+
+def _read_used_colours(axes: Sequence[Any], added: Sequence[Any]) -> set[str]:
+    """Return the colours of everything in the Axes, except for the `added` artists and the lines that mark faults."""
+    colours = set()
+    for ax in axes:
+        for artist in (*ax.lines, *ax.patches, *ax.collections):
+            if artist not in added and artist.get_gid() != "fault":
+                colours.add(read_colour(artist))
+    return colours
+
+
+def _choose_distinct_colour(preferred: str, used: set[str]) -> str:
+    """Return `preferred` if it differs from all `used` colours, or else the first colour of the palette that does."""
+    palette = [adapt_colour(colour) for colour, _ in LINE_STYLES]
+    for colour in (preferred, *palette, *TABLEAU_COLORS):
+        if _is_distinct(colour, used):
+            return colour
+    return preferred  # Every colour is taken.
+
+
+def _skip_reserved_colours(ax: Axes, reserved: Sequence[str]) -> None:
+    """Advance the colour cycle, so that the user's next `ax.plot` does not repeat a reserved colour."""
+    for colour in list_next_colours(ax):
+        if _is_distinct(colour, reserved):
+            return
+        advance_property_cycle(ax)
 
 
 def _is_distinct(colour: str, others: Iterable[str]) -> bool:

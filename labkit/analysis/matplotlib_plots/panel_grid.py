@@ -29,8 +29,10 @@ from labkit.analysis.matplotlib_plots.style import (
 from labkit.results.checkers.host_cpu import NON_SERVERS
 
 DrawFunction = Callable[[pd.DataFrame, Axes], Axes]
+_Group = tuple[str, ...]
 LINE_NUMBER = "line_number"
 """The column that `beside` adds to rows of `resources`, so that a node has the same colour in every panel."""
+_RESOURCE_COLUMNS = {"round", "second", "node", "metric", "value"}  # the columns that identify rows of `resources`
 
 _ROW_IN, _LINE_IN, _EMPTY_ROW_IN, _TOP_IN = 1.8, 0.16, 0.8, 0.5
 _TICK_OVERHANG_IN = 0.14  # how far the first and last tick labels overhang a panel
@@ -86,46 +88,100 @@ def beside(
     legend lists its roles.
     """
     node_labels = {}
-    if {"round", "second", "node", "metric", "value"} <= set(frame):  # rows of `resources`
+    if _RESOURCE_COLUMNS.issubset(frame):
         frame, node_labels = node_time_series.drop_invalid_lag(frame), node_roles.label_changed_nodes(frame)
-        # Nodes, which have a role, come before containers, as in `side_by_side`.
-        nodes = set(frame.loc[frame["metric"] == "in_recovery", "node"])
-        lines = sorted(set(frame["node"]) - set(NON_SERVERS), key=lambda name: (name not in nodes, name.lower()))
-        numbers = containers.number_lines(lines, len(LINE_STYLES))
-        frame = frame.assign(**{LINE_NUMBER: [numbers.get(name, 0) for name in frame["node"]]})
+        frame = _add_line_numbers(frame)
     panels = [panels] if isinstance(panels, Panel) else list(panels)
     names = sort_arms(frame[columns]) or ["nothing was measured"]
-    keys = [key for key in ("workload", "arm") if key != columns]
-    groups = list(dict.fromkeys(frame[keys].itertuples(index=False, name=None))) or [("",) * len(keys)]
-    rows = [(group, panel) for group in groups for panel in panels]
-    # A panel without any data becomes one line of text. Show that line once, not once per workload.
-    rows = [
-        r for i, r in enumerate(rows) if len(r[1].select_rows(frame)) or r[1] not in [panel for _, panel in rows[:i]]
-    ]
-    titles = [wrap_arm_label(name, _TITLE_CHARS // _count_grid_columns(names)) for name in names]
-    row_in = _count_grid_rows(names) * (_ROW_IN + _LINE_IN * max(title.count("\n") for title in titles))
-    heights = [row_in if len(panel.select_rows(frame)) else _EMPTY_ROW_IN for _, panel in rows]
-    with new_figure(sum(heights) + _TOP_IN, figsize) as sheet:
-        bands = sheet.subfigures(len(rows), 1, squeeze=False, height_ratios=heights)[:, 0]
+    titles = {name: wrap_arm_label(name, _TITLE_CHARS // _count_grid_columns(names)) for name in names}
+    # A group is a workload or, if the columns are runs, a workload and an arm.
+    group_keys = [key for key in ("workload", "arm") if key != columns]
+    groups = _list_groups(frame, group_keys)
+    rows = _list_figure_rows(frame, groups, panels)
+    heights_in = [_compute_row_height_in(frame, panel, titles) for _, panel in rows]
+    with new_figure(sum(heights_in) + _TOP_IN, figsize) as sheet:
+        bands = sheet.subfigures(len(rows), 1, squeeze=False, height_ratios=heights_in)[:, 0]
         for (group, panel), band in zip(rows, bands, strict=True):
-            drawn = panel.select_rows(frame)
-            title = " · ".join([*(arm_label(word) for word in group), panel.title]) if len(drawn) else panel.title
-            band.suptitle(title, x=0.01, ha="left", fontsize=scale_font(11), fontweight="bold")
-            if not len(drawn):
+            selected = panel.select_rows(frame)
+            if len(selected):
+                _set_row_title(band, " · ".join([*map(arm_label, group), panel.title]))
+                is_in_group = (selected[group_keys] == list(group)).all(axis="columns")
+                _draw_row(band, selected[is_in_group], panel, titles, columns)
+            else:
+                _set_row_title(band, panel.title)
                 draw_message(band.subplots(), panel.explain_no_data(missing))
-                continue
-            part = drawn[(drawn[keys] == list(group)).all(axis="columns")]
-            _draw_row(band, part, panel, dict(zip(names, titles, strict=True)), columns)
-        gaps = (panel.explain_missing_nodes(frame, missing) for panel in panels if len(panel.select_rows(frame)))
-        notes = list(dict.fromkeys(filter(None, gaps)))
-        if notes:
-            sheet.supxlabel(wrap_text("; ".join(notes), 76), fontsize=scale_font(), color=theme.grey)
+        _add_note_on_missing_nodes(sheet, frame, panels, missing)
         _add_legend(sheet, node_labels)
-    sheet.alt = (
-        f"{'; '.join(panel.title for panel in panels)}: {' beside '.join(map(arm_label, names))}, "
-        f"for {', '.join(' '.join(map(arm_label, group)) for group in groups)}"
-    )
+    sheet.alt = _build_alt_text(panels, names, groups)
     return sheet
+
+
+def _add_line_numbers(frame: pd.DataFrame) -> pd.DataFrame:
+    """Add the column `LINE_NUMBER` to rows of `resources`."""
+    # Nodes, which have a role, come before containers, as in `side_by_side`.
+    nodes = set(frame.loc[frame["metric"] == "in_recovery", "node"])
+    lines = sorted(set(frame["node"]) - set(NON_SERVERS), key=lambda name: (name not in nodes, name.lower()))
+    numbers = containers.number_lines(lines, len(LINE_STYLES))
+    return frame.assign(**{LINE_NUMBER: [numbers.get(name, 0) for name in frame["node"]]})
+
+
+def _list_groups(frame: pd.DataFrame, keys: list[str]) -> list[_Group]:
+    """List the distinct values of the columns `keys`, in order. An empty frame has one group without a name."""
+    groups = list(dict.fromkeys(frame[keys].itertuples(index=False, name=None)))
+    return groups or [tuple("" for _ in keys)]
+
+
+def _list_figure_rows(
+    frame: pd.DataFrame, groups: Sequence[_Group], panels: Sequence[Panel]
+) -> list[tuple[_Group, Panel]]:
+    """List a row for each group and panel. A panel without any data becomes one line of text, which appears once."""
+    rows = []
+    empty_panels: list[Panel] = []
+    for group in groups:
+        for panel in panels:
+            if panel in empty_panels:
+                continue
+            rows.append((group, panel))
+            if not _has_data(frame, panel):
+                empty_panels.append(panel)
+    return rows
+
+
+def _has_data(frame: pd.DataFrame, panel: Panel) -> bool:
+    return len(panel.select_rows(frame)) > 0
+
+
+def _compute_row_height_in(frame: pd.DataFrame, panel: Panel, titles: Mapping[str, str]) -> float:
+    if not _has_data(frame, panel):
+        return _EMPTY_ROW_IN
+    extra_title_lines = max(title.count("\n") for title in titles.values())
+    return _count_grid_rows(list(titles)) * (_ROW_IN + _LINE_IN * extra_title_lines)
+
+
+def _set_row_title(band: Any, title: str) -> None:
+    band.suptitle(title, x=0.01, ha="left", fontsize=scale_font(11), fontweight="bold")
+
+
+def _add_note_on_missing_nodes(
+    sheet: FigureWithAltText, frame: pd.DataFrame, panels: Sequence[Panel], missing: pd.DataFrame | None
+) -> None:
+    """Explain below the figure which nodes are missing from the panels that have data."""
+    notes: list[str] = []
+    for panel in panels:
+        if not _has_data(frame, panel):
+            continue
+        note = panel.explain_missing_nodes(frame, missing)
+        if note and note not in notes:
+            notes.append(note)
+    if notes:
+        sheet.supxlabel(wrap_text("; ".join(notes), 76), fontsize=scale_font(), color=theme.grey)
+
+
+def _build_alt_text(panels: Sequence[Panel], names: Sequence[str], groups: Sequence[_Group]) -> str:
+    panel_titles = "; ".join(panel.title for panel in panels)
+    column_titles = " beside ".join(map(arm_label, names))
+    group_titles = ", ".join(" ".join(map(arm_label, group)) for group in groups)
+    return f"{panel_titles}: {column_titles}, for {group_titles}"
 
 
 def _count_grid_rows(names: Sequence[str]) -> int:
