@@ -78,29 +78,62 @@ def over_time(
     metric that was not measured, or is zero throughout, is reported in one line of text. Raises BadInput for an unknown
     metric.
     """
-    known = [name for metric in METRICS for name in (metric.name, metric.key)]
-    if unknown := [name for name in metrics if name not in known]:
-        raise BadInput(f"unknown metric {unknown[0]!r}; there are: {', '.join(metric.name for metric in METRICS)}")
-    a, b = ([group] if isinstance(group, Run) else list(group) for group in (run, other))
-    load = _LoadTimeSeries(a, b, arms)
+    selected_metrics = _select_metrics(metrics)
+    load = _LoadTimeSeries(_to_run_list(run), _to_run_list(other), arms)
     if not load.columns:
         return ChartTabs("Over time", {}, ["No load was measured over time."])
     views: dict[str, PlotRows] = {}
-    not_drawn: dict[str, list[str]] = {}
-    for metric in (spec for spec in METRICS if not metrics or spec.name in metrics or spec.key in metrics):
+    titles_by_note: dict[str, list[str]] = {}
+    for metric in selected_metrics:
         lines = load.build_metric_lines(metric)
         missing = load.find_missing_nodes(metric, lines)
-        values = np.concatenate([[], *(line.y for plot in lines.values() for line in plot.values())])
-        if np.nan_to_num(values).any():
+        values = _concatenate_values(lines)
+        has_nonzero_value = np.nan_to_num(values).any()
+        if has_nonzero_value:
             views[metric.name] = _build_panels(load, metric, lines)
-        elif np.isfinite(values).any():
-            note = "; ".join(filter(None, ("0 throughout", metric_series.describe_missing_nodes(missing))))
-            not_drawn.setdefault(note, []).append(metric.title)
-        elif load.is_recorded_by_labkit and (missing or not metric.optional):
-            reason = "; ".join(missing) or load.explain_absence(metric)
-            not_drawn.setdefault(f"not measured ({reason})", []).append(metric.title)
-    footnotes = [f"{' · '.join(titles)}: {note}." for note, titles in not_drawn.items()]
+            continue
+        note = _explain_undrawn_metric(load, metric, values, missing)
+        if note is not None:
+            titles_by_note.setdefault(note, []).append(metric.title)
+    footnotes = [f"{' · '.join(titles)}: {note}." for note, titles in titles_by_note.items()]
     return ChartTabs("Over time", views, [*load.list_notes(), *footnotes], as_tabs=not metrics)
+
+
+def _select_metrics(names: Collection[str]) -> Sequence[MetricDefinition]:
+    """Return the metrics that have one of `names` as their name or key; all metrics if it is empty. Raises BadInput."""
+    for name in names:
+        if not any(name in (metric.name, metric.key) for metric in METRICS):
+            raise BadInput(f"unknown metric {name!r}; there are: {', '.join(metric.name for metric in METRICS)}")
+    if not names:
+        return METRICS
+    return [metric for metric in METRICS if metric.name in names or metric.key in names]
+
+
+def _to_run_list(runs: Run | Sequence[Run]) -> list[Run]:
+    return [runs] if isinstance(runs, Run) else list(runs)
+
+
+def _concatenate_values(lines: LinesByPlot) -> FloatArray:
+    """Return the y values of all lines in all plots."""
+    values: list[FloatArray] = [np.empty(0)]
+    for plot in lines.values():
+        values += [line.y for line in plot.values()]
+    return np.concatenate(values)
+
+
+def _explain_undrawn_metric(
+    load: _LoadTimeSeries, metric: MetricDefinition, values: FloatArray, missing: dict[str, list[str]]
+) -> str | None:
+    """Explain why a metric has no chart; None if no reader would expect one. `missing` lists nodes by reason."""
+    if np.isfinite(values).any():
+        missing_nodes = metric_series.describe_missing_nodes(missing)
+        return f"0 throughout; {missing_nodes}" if missing_nodes else "0 throughout"
+    if not load.is_recorded_by_labkit:
+        return None
+    if metric.optional and not missing:
+        return None
+    reason = "; ".join(missing) or load.explain_absence(metric)
+    return f"not measured ({reason})"
 
 
 def _choose_overview_metrics(load: _LoadTimeSeries) -> Sequence[MetricDefinition]:

@@ -26,24 +26,47 @@ def render_wait_events(run: Run) -> Markup:
 
     The others share one sentence. If no arm has anything to show, return "".
     """
-    profiles, parts = build_wait_profiles(run), []
+    profiles = build_wait_profiles(run)
     tones = assign_event_tones([profile for profile in profiles.values() if not profile.is_too_sparse])
-    omitted = [key for key, profile in profiles.items() if profile.is_too_sparse and not profile.note]
-    for workload in dict.fromkeys(workload for workload, _ in profiles):
-        arms = {arm_label(arm): profile for (name, arm), profile in profiles.items() if name == workload}
-        for arm, profile in arms.items():
-            name = tag("b", f"{workload}, {arm}: ") if len(profiles) > 1 else ""
-            if profile.note or not profile.is_too_sparse:
-                note = tag("small", f" {profile.note}") if profile.note else ""
-                parts.append(tag("p", name, profile.describe_main_wait(), note))
-        end_s = max(profile.widths_s.sum() for profile in arms.values())
-        plots = [_build_plot(arm, profile, tones, end_s) for arm, profile in arms.items() if not profile.is_too_sparse]
+    profiles_by_workload: dict[str, dict[str, WaitProfile]] = {}
+    omitted_names = []
+    for (workload, arm), profile in profiles.items():
+        profiles_by_workload.setdefault(workload, {})[arm_label(arm)] = profile
+        if not _has_own_sentence(profile):
+            omitted_names.append(f"{workload}, {arm_label(arm)}")
+
+    parts = []
+    for workload, profiles_by_arm in profiles_by_workload.items():
+        for arm, profile in profiles_by_arm.items():
+            if _has_own_sentence(profile):
+                heading = tag("b", f"{workload}, {arm}: ") if len(profiles) > 1 else ""
+                parts.append(_render_main_wait(heading, profile))
+        plots = _build_plots(profiles_by_arm, tones)
         if plots:
             parts.append(PlotRows("Active sessions by wait event", {workload: plots}, _HINT).html())
-    if parts and omitted:
-        names = "; ".join(f"{workload}, {arm_label(arm)}" for workload, arm in omitted)
+    if parts and omitted_names:
+        names = "; ".join(omitted_names)
         parts.append(tag("p", tag("b", f"{names}: "), "Sampling caught too little of the work to name a main wait."))
     return Markup().join(parts)
+
+
+def _has_own_sentence(profile: WaitProfile) -> bool:
+    return bool(profile.note) or not profile.is_too_sparse
+
+
+def _render_main_wait(heading: str, profile: WaitProfile) -> Markup:
+    note = tag("small", f" {profile.note}") if profile.note else ""
+    return tag("p", heading, profile.describe_main_wait(), note)
+
+
+def _build_plots(profiles_by_arm: Mapping[str, WaitProfile], tones: Mapping[str, Tone]) -> list[Plot]:
+    """Build a plot for each arm that has enough samples. All time axes are as long as the longest arm."""
+    end_s = max(profile.widths_s.sum() for profile in profiles_by_arm.values())
+    plots = []
+    for arm, profile in profiles_by_arm.items():
+        if not profile.is_too_sparse:
+            plots.append(_build_plot(arm, profile, tones, end_s))
+    return plots
 
 
 def _build_plot(title: str, profile: WaitProfile, tones: Mapping[str, Tone], end_s: float) -> Plot:
