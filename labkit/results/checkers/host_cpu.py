@@ -77,37 +77,59 @@ class CpuCounters:
         span = self._find_sampled_span(from_ns, to_ns)
         if span is None:
             return None
-        busy, idle, stolen = (self._compute_counter_increase(HOST, metric, *span) for metric in (BUSY, IDLE, STOLEN))
-        cpu_by_process = {
-            node: self._compute_counter_increase(node, PROCESS_CPU_SECONDS, *span) or 0.0
-            for node, metric in self._monotonic
-            if metric == PROCESS_CPU_SECONDS
-        }
-        total = (busy or 0.0) + (idle or 0.0) + (stolen or 0.0)
-        if total <= 0:
+        busy_s = self._compute_counter_increase(HOST, BUSY, *span) or 0.0
+        idle_s = self._compute_counter_increase(HOST, IDLE, *span) or 0.0
+        stolen_s = self._compute_counter_increase(HOST, STOLEN, *span)
+        cpu_s_by_process = self._compute_cpu_s_by_process(*span)
+        total_s = busy_s + idle_s + (stolen_s or 0.0)
+        if total_s <= 0:
             return None
-        scale = self._cores / total
-        has_unmeasured = self._has_unmeasured_servers or any(
-            2 * self._measure_covered_ns(node, PROCESS_CPU_SECONDS, *span) < span[1] - span[0]
-            for node in self._delayed_nodes
-        )
-        attributed = sum(used for name, used in cpu_by_process.items() if name not in self._outside)
-        others = max((busy or 0.0) - attributed, 0.0)
-        generator = cpu_by_process.pop(GENERATOR, 0.0)
-        lab, kernel, service = (cpu_by_process.pop(name, None) for name in (LAB, KERNEL, SERVICE))
+        cores_per_cpu_s = self._cores / total_s
+
+        cpu_s_by_process.setdefault(GENERATOR, 0.0)
+        cores_by_process = {name: cpu_s * cores_per_cpu_s for name, cpu_s in cpu_s_by_process.items()}
+        # Take out the process groups that have their own field. The servers remain.
+        generator = cores_by_process.pop(GENERATOR)
+        lab = cores_by_process.pop(LAB, None)
+        kernel = cores_by_process.pop(KERNEL, None)
+        service = cores_by_process.pop(SERVICE, None)
+        servers: dict[str, float] | None = None
+        others: float | None = None
+        if self._are_all_servers_measured(*span):
+            servers = cores_by_process
+            attributed_s = sum(cpu_s for name, cpu_s in cpu_s_by_process.items() if name not in self._outside)
+            others = max(busy_s - attributed_s, 0.0) * cores_per_cpu_s
         return HostCpu(
             cores=self._cores,
-            servers=None if has_unmeasured else {node: used * scale for node, used in cpu_by_process.items()},
-            generator=generator * scale,
-            lab=None if lab is None else lab * scale,
-            others=None if has_unmeasured else others * scale,
-            idle=(idle or 0.0) * scale,
-            stolen=None if stolen is None else stolen * scale,
-            kernel=None if kernel is None else kernel * scale,
-            service=None if service is None else service * scale,
+            servers=servers,
+            generator=generator,
+            lab=lab,
+            others=others,
+            idle=idle_s * cores_per_cpu_s,
+            stolen=None if stolen_s is None else stolen_s * cores_per_cpu_s,
+            kernel=kernel,
+            service=service,
             speed=self._compute_cpu_speed(*span),
             others_include_forwarding=self._has_hidden_forwarder,
         )
+
+    def _compute_cpu_s_by_process(self, from_ns: int, to_ns: int) -> dict[str, float]:
+        """Return the CPU seconds that each server and each other process group used in a span."""
+        cpu_s_by_process = {}
+        for name, metric in self._monotonic:
+            if metric == PROCESS_CPU_SECONDS:
+                cpu_s_by_process[name] = self._compute_counter_increase(name, metric, from_ns, to_ns) or 0.0
+        return cpu_s_by_process
+
+    def _are_all_servers_measured(self, from_ns: int, to_ns: int) -> bool:
+        """Return whether every server's CPU time is known. A delayed counter must cover at least half of the span."""
+        if self._has_unmeasured_servers:
+            return False
+        for node in self._delayed_nodes:
+            covered_ns = self._measure_covered_ns(node, PROCESS_CPU_SECONDS, from_ns, to_ns)
+            if 2 * covered_ns < to_ns - from_ns:
+                return False
+        return True
 
     def _find_sampled_span(self, from_ns: int, to_ns: int) -> tuple[int, int] | None:
         """Return the part of a span that the machine's samples cover; None if it is less than half."""

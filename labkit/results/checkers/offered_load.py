@@ -35,29 +35,49 @@ def explain_why_limited_by_offered_load(blocks: Sequence[LoadBlock]) -> str | No
     """
     if has_too_many_errors(blocks):
         return None
-    seconds = sum(block.measured_s for block in blocks)
-    responses = sum(block.measured for block in blocks)
     rates = [block.offered_per_s for block in blocks if block.offered_per_s is not None]
     if len(rates) == len(blocks):
-        offered_rate = sum(rates) / len(rates)
-        kept_up = kept_up_with_rate(responses, offered_rate, seconds) and _kept_up_with_arrivals(blocks)
-        if any(block.dropped for block in blocks) or not kept_up:
-            return None
-        return f"{offered_rate:,.0f} requests/s were offered, {responses / seconds:,.0f} were served"
-    users = [block.vus for block in blocks if block.vus is not None]
-    think_s = min(block.think_s for block in blocks)
-    if len(users) < len(blocks) or not think_s:
+        return _explain_open_loop_limit(blocks, offered_rate=sum(rates) / len(rates))
+    user_counts = [block.vus for block in blocks if block.vus is not None]
+    if len(user_counts) == len(blocks):
+        return _explain_closed_loop_limit(blocks, users=sum(user_counts) / len(user_counts))
+    return None
+
+
+def _explain_open_loop_limit(blocks: Sequence[LoadBlock], offered_rate: float) -> str | None:
+    seconds = sum(block.measured_s for block in blocks)
+    responses = sum(block.measured for block in blocks)
+    if not kept_up_with_rate(responses, offered_rate, seconds):
         return None
-    max_rate = sum(users) / len(users) / think_s
-    cpu_usages = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
-    if responses / seconds < _MIN_THINK_SHARE * max_rate or (
-        cpu_usages and compute_average_usage(cpu_usages).is_saturated
-    ):
+    if not _kept_up_with_arrivals(blocks):
+        return None
+    if any(block.dropped for block in blocks):
+        return None
+    return f"{offered_rate:,.0f} requests/s were offered, {responses / seconds:,.0f} were served"
+
+
+def _explain_closed_loop_limit(blocks: Sequence[LoadBlock], users: float) -> str | None:
+    think_s = min(block.think_s for block in blocks)
+    if not think_s:
+        return None
+    max_rate = users / think_s
+    served_rate = sum(block.measured for block in blocks) / sum(block.measured_s for block in blocks)
+    if served_rate < _MIN_THINK_SHARE * max_rate:
+        return None
+    if _is_host_saturated(blocks):
         return None
     return (
         f"users with a think time of {think_s:g} s can send at most {max_rate:,.0f} requests/s; "
-        f"{responses / seconds:,.0f}/s were served"
+        f"{served_rate:,.0f}/s were served"
     )
+
+
+def _is_host_saturated(blocks: Sequence[LoadBlock]) -> bool:
+    """Return whether the machine had no spare CPU on average; False if its usage was not measured."""
+    usages = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
+    if not usages:
+        return False
+    return compute_average_usage(usages).is_saturated
 
 
 def _kept_up_with_arrivals(blocks: Sequence[LoadBlock]) -> bool:
