@@ -125,26 +125,51 @@ class SyncReplicationSetting(str):
         elif self.mode != "off" and self.k < 1:
             problems.append(f"k: {self.k} is out of range, it must be at least 1")
         elif self.mode != "off" and self.k > replicas:
-            existing = format_quantity(replicas, "replica there is", "replicas there are")
-            available = format_quantity(replicas, "replica that runs", "replicas that run") if down else existing
-            alternative = f"start {', '.join(down)}" if down else "add replicas"
-            if cut:
-                available = f"{format_quantity(replicas, 'replica')} reachable from the primary"
-                alternative = f"heal the partition between the primary and {', '.join(cut)}"
-            if cascaded:
-                available = format_quantity(replicas, "available direct standby")
-                available += f" (a cascaded replica cannot acknowledge commits: {', '.join(cascaded)})"
-                repoint = f"repoint {', '.join(cascaded)} to the primary"
-                alternative = f"{alternative}, or {repoint}" if down or cut else repoint
-            fixes = [f"reconnect {name}" for name in disconnected] + [f"resume {name}" for name in frozen]
-            fixes += [f"see in its log why {name} runs but does not stream from the primary" for name in not_streaming]
-            if fixes:
-                available = available if cascaded else format_quantity(replicas, "streaming replica")
-                alternative = ", or ".join([alternative, *fixes] if down or cut or cascaded else fixes)
+            not_acknowledging = [*disconnected, *frozen, *not_streaming]
+            available = _describe_available_replicas(replicas, down, cut, cascaded, not_acknowledging)
+            fixes = _list_ways_to_gain_replicas(down, cut, cascaded, disconnected, frozen, not_streaming)
             excess = f"{self.mode} {self.k} asks for more than the {available}"
-            problems.append(f"k: {excess}; no commit would complete. Lower k, or {alternative}")
+            problems.append(f"k: {excess}; no commit would complete. Lower k, or {', or '.join(fixes)}")
         if problems:
             raise BadInput(problems, subject="synchronous replication")
+
+
+def _describe_available_replicas(
+    count: int, down: Sequence[str], cut: Sequence[str], cascaded: Sequence[str], not_acknowledging: Sequence[str]
+) -> str:
+    """Describe the available replicas by what sets them apart from the others, as in "2 replicas that run"."""
+    if cascaded:
+        direct = format_quantity(count, "available direct standby")
+        return f"{direct} (a cascaded replica cannot acknowledge commits: {', '.join(cascaded)})"
+    if not_acknowledging:
+        return format_quantity(count, "streaming replica")
+    if cut:
+        return f"{format_quantity(count, 'replica')} reachable from the primary"
+    if down:
+        return format_quantity(count, "replica that runs", "replicas that run")
+    return format_quantity(count, "replica there is", "replicas there are")
+
+
+def _list_ways_to_gain_replicas(
+    down: Sequence[str],
+    cut: Sequence[str],
+    cascaded: Sequence[str],
+    disconnected: Sequence[str],
+    frozen: Sequence[str],
+    not_streaming: Sequence[str],
+) -> list[str]:
+    """List the actions that would let more replicas acknowledge commits."""
+    fixes = []
+    if cut:
+        fixes.append(f"heal the partition between the primary and {', '.join(cut)}")
+    elif down:
+        fixes.append(f"start {', '.join(down)}")
+    if cascaded:
+        fixes.append(f"repoint {', '.join(cascaded)} to the primary")
+    fixes += [f"reconnect {name}" for name in disconnected]
+    fixes += [f"resume {name}" for name in frozen]
+    fixes += [f"see in its log why {name} runs but does not stream from the primary" for name in not_streaming]
+    return fixes or ["add replicas"]
 
 
 def choose_strictest_setting(settings: Sequence[SyncReplicationSetting]) -> SyncReplicationSetting:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import numbers
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -220,42 +220,31 @@ class Cluster:
             direct = replica_lag.match_replication_rows(members, sql.read_pg_stat_replication(connection))
             written_lsn = sql.read_wal_position(connection).written or 0
         replicas = [node for node in members if node is not primary]
+
+        # Query the replicas themselves only if the primary's pg_stat_replication does not show that all of them follow.
         unverified = [node for node in replicas if not replica_lag.is_following(direct.get(node.name))]
         responsive = self.replicas() if unverified else []
-        diverged = replica_lag.find_diverged_replicas(primary, (node for node in unverified if node in responsive))
-        diverged += [self.node(name) for name, row in direct.items() if (row["replay_lag_bytes"] or 0) < 0]
+        diverged = replica_lag.find_diverged_replicas(primary, [node for node in unverified if node in responsive])
+        for name, row in direct.items():
+            is_ahead_of_primary = (row["replay_lag_bytes"] or 0) < 0
+            if is_ahead_of_primary:
+                diverged.append(self.node(name))
         responsive = [node for node in responsive if node not in diverged]
         cascaded = replica_lag.read_cascaded_rows(members, responsive, direct)
+
         lags = {}
         for node in replicas:
             if node in diverged:
                 sync_state = direct.get(node.name, {}).get("sync_state")
                 lags[node.name] = ReplicaLag(node.name, None, None, "diverged", sync_state)
-                continue
-            lag: tuple[int | None, float | None] = None, None
-            if row := direct.get(node.name):
-                lag_bytes, lag_s = row["replay_lag_bytes"], row["replay_lag_s"]
-                if lag_bytes is not None:
-                    lag_s = replica_lag.measure_connected_lag_s(primary, node, lag_s) if lag_bytes > 0 else 0.0
-                lag = lag_bytes, lag_s
-            elif (row := cascaded.get(node.name)) and row["replay_lsn"]:
-                lag = replica_lag.measure_lag_at(
-                    primary, written_lsn, parse_lsn(row["replay_lsn"]), row["replay_lag_s"]
-                )
-            elif node._application_name is not None or node._list_client_addresses():
-                lag = replica_lag.measure_disconnected_lag(primary, written_lsn, node, responsive)
-            state, sync_state = (row["state"], row["sync_state"]) if row else ("disconnected", None)
-            lags[node.name] = ReplicaLag(node.name, *lag, state, sync_state)
-        copying = subscriptions.find_unfinished_copies(self.nodes)
-        for name, slot in subscriptions.read_slowest_slots(primary, self.nodes).items():
-            if name in copying:
-                state = slot.state if slot.state == "disconnected" else "copying"
-                lags[name] = ReplicaLag(name, None, None, state, slot.sync_state)
-                continue
-            lag = replica_lag.measure_lag_at(primary, written_lsn, slot.lsn, slot.replay_lag_s)
-            lags[name] = ReplicaLag(name, *lag, slot.state, slot.sync_state)
-        of_nodes = [lags.pop(node.name) for node in self.nodes if node.name in lags]
-        return [*of_nodes, *lags.values()]
+            elif node.name in direct:
+                lags[node.name] = _measure_direct_standby(primary, node, direct[node.name])
+            else:
+                cascaded_row = cascaded.get(node.name)
+                lags[node.name] = _measure_indirect_replica(primary, written_lsn, node, cascaded_row, responsive)
+        lags |= _measure_subscribers(primary, written_lsn, self.nodes)
+        node_lags = [lags.pop(node.name) for node in self.nodes if node.name in lags]
+        return [*node_lags, *lags.values()]
 
     @connection_reuse.reuse_connections()
     def synchronous(
@@ -575,3 +564,50 @@ class Cluster:
     def _operation_context(self) -> contextlib.AbstractContextManager[None]:
         """Return a context manager that wraps every operation, such as a failover. A hook for subclasses."""
         return contextlib.nullcontext()
+
+
+def _measure_direct_standby(primary: Node, replica: Node, row: Mapping[str, Any]) -> ReplicaLag:
+    """Return the lag of a replica that has `row` in the primary's pg_stat_replication."""
+    lag_bytes = row["replay_lag_bytes"]
+    if lag_bytes is None:
+        lag_s = row["replay_lag_s"]
+    elif lag_bytes > 0:
+        lag_s = replica_lag.measure_connected_lag_s(primary, replica, row["replay_lag_s"])
+    else:
+        lag_s = 0.0
+    return ReplicaLag(replica.name, lag_bytes, lag_s, row["state"], row["sync_state"])
+
+
+def _measure_indirect_replica(
+    primary: Node, written_lsn: int, replica: Node, row: Mapping[str, Any] | None, responsive: Collection[Node]
+) -> ReplicaLag:
+    """Return the lag of a cascaded or disconnected replica. `row` is from its upstream's pg_stat_replication."""
+    lag: tuple[int | None, float | None]
+    if row and row["replay_lsn"]:
+        lag = replica_lag.measure_lag_at(primary, written_lsn, parse_lsn(row["replay_lsn"]), row["replay_lag_s"])
+    elif _is_identifiable_in_pg_stat_replication(replica):
+        lag = replica_lag.measure_disconnected_lag(primary, written_lsn, replica, responsive)
+    else:
+        lag = None, None
+    if row:
+        return ReplicaLag(replica.name, *lag, row["state"], row["sync_state"])
+    return ReplicaLag(replica.name, *lag, "disconnected", None)
+
+
+def _is_identifiable_in_pg_stat_replication(replica: Node) -> bool:
+    return replica._application_name is not None or bool(replica._list_client_addresses())
+
+
+def _measure_subscribers(primary: Node, written_lsn: int, nodes: Collection[Node]) -> dict[str, ReplicaLag]:
+    """Return the lag of each logical subscriber's slowest slot. It is unknown until the initial table copy ends."""
+    copying = subscriptions.find_unfinished_copies(nodes)
+    lags = {}
+    for name, slot in subscriptions.read_slowest_slots(primary, nodes).items():
+        if name not in copying:
+            lag = replica_lag.measure_lag_at(primary, written_lsn, slot.lsn, slot.replay_lag_s)
+            lags[name] = ReplicaLag(name, *lag, slot.state, slot.sync_state)
+        elif slot.state == "disconnected":
+            lags[name] = ReplicaLag(name, None, None, "disconnected", slot.sync_state)
+        else:
+            lags[name] = ReplicaLag(name, None, None, "copying", slot.sync_state)
+    return lags

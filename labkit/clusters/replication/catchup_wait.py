@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from labkit._internal.lsn import format_lsn
@@ -28,28 +28,29 @@ if TYPE_CHECKING:
 def wait_for_replicas(
     cluster: Cluster, deadline_s: float, skip: Collection[str], *, fail_early: bool, required: Collection[str] = ()
 ) -> None:
-    cluster._check_not_partitioned(primary := cluster.primary(), "no replica catches up")
+    """Wait until the reachable replicas have replayed the WAL that the primary has now, except those in `skip`.
+
+    With `fail_early`, a paused replica or one delayed beyond the deadline raises WaitTimeout after the grace period,
+    and a diverged replica is skipped with a warning. A replica in `required` raises an error if it is disconnected or
+    has diverged.
+    """
+    primary = cluster.primary()
+    cluster._check_not_partitioned(primary, "no replica catches up")
     deadline = time.monotonic() + deadline_s
-    partitioned = cluster.partitioned()
-    reachable = [
-        node
-        for node in cluster.replicas()
-        if node.name not in partitioned and not (node.name in skip and explain_delayed_streaming(node, 0))
-    ]
-    for node in list(filter(disconnection.is_disconnected, reachable)):
-        if node.name in required:
-            raise ClusterError(disconnection.describe_disconnected(node))
-        log.warning("not waiting for a replica. %s", disconnection.describe_disconnected(node))
-        reachable.remove(node)
+    reachable = _list_reachable_replicas(cluster, skip)
+    reachable = _exclude_disconnected_replicas(reachable, required)
     others = [node for node in cluster._member_nodes if node is not primary]
     upstreams = topology.read_upstreams(others) if len(reachable) < len(others) else {}
     # Check before the flush, so that even a diverged replica which this role cannot detect is short of the target.
     diverged = replica_lag.find_diverged_replicas(primary, reachable)
     with primary._own_session() as connection:
         target = sql.flush_wal(connection)
-    for node in [node for node in reachable if node.name not in skip]:
-        chain = topology.list_upstream_chain(node, upstreams)
-        broken = next((link for link in chain if link not in reachable), None)
+
+    for node in reachable:
+        if node.name in skip:
+            continue
+        broken = _find_unreachable_upstream(node, upstreams, reachable)
+        # Skip a cascaded replica only if its chain of upstreams is configured to end at the primary.
         if broken and not explain_why_not_following_primary(node, others):
             log.warning("not waiting for %s: its WAL comes from %s, which does not stream", node.name, broken.name)
             continue
@@ -64,6 +65,37 @@ def wait_for_replicas(
         # Check again: the replica may have reached the target by replaying a backlog from its old timeline.
         if node in diverged or replica_lag.find_diverged_replicas(primary, [node]):
             raise _explain_divergence(cluster, node, primary)
+
+
+def _list_reachable_replicas(cluster: Cluster, skip: Collection[str]) -> list[Node]:
+    """List the responsive replicas that are not partitioned. Those in `skip` count if they can pass WAL on."""
+    partitioned = cluster.partitioned()
+    reachable = []
+    for node in cluster.replicas():
+        if node.name in partitioned:
+            continue
+        if node.name in skip and explain_delayed_streaming(node, 0):
+            continue
+        reachable.append(node)
+    return reachable
+
+
+def _exclude_disconnected_replicas(replicas: Sequence[Node], required: Collection[str]) -> list[Node]:
+    """Return the connected replicas. Warn about each other one, or raise ClusterError if it is `required`."""
+    disconnected = [node for node in replicas if disconnection.is_disconnected(node)]
+    for node in disconnected:
+        if node.name in required:
+            raise ClusterError(disconnection.describe_disconnected(node))
+        log.warning("not waiting for a replica. %s", disconnection.describe_disconnected(node))
+    return [node for node in replicas if node not in disconnected]
+
+
+def _find_unreachable_upstream(node: Node, upstreams: Mapping[str, Node], reachable: Collection[Node]) -> Node | None:
+    """Return the nearest node in a cascaded replica's chain of upstreams that is not `reachable`."""
+    for upstream in topology.list_upstream_chain(node, upstreams):
+        if upstream not in reachable:
+            return upstream
+    return None
 
 
 def _explain_divergence(cluster: Cluster, node: Node, primary: Node) -> WaitTimeout:

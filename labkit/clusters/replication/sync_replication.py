@@ -80,11 +80,9 @@ def apply_sync_setting(
     replicas = [node for node in running if node is not primary]
     others = [node for node in nodes if node is not primary]
     cascaded = [node.name for node in replicas if topology.read_upstream(node, others)]
-    names = [
-        node.name for node in replicas if node.name not in (*cut, *cascaded) and not disconnection.is_disconnected(node)
-    ]
-    check_enough_replicas(wanted, others, names, cut, cascaded)
-    expected = wanted.expected_sync_states(names)
+    direct_standbys = _list_connected_replicas(replicas, excluded=[*cut, *cascaded])
+    check_enough_replicas(wanted, others, direct_standbys, cut, cascaded)
+    expected = wanted.expected_sync_states(direct_standbys)
     all_states = {node.name: expected.get(node.name, ASYNC) for node in replicas if node.name not in cut}
     deadline = time.monotonic() + deadline_s
     standby_order = sorted((node.name for node in nodes), key=lambda name: name in cut)
@@ -97,8 +95,9 @@ def apply_sync_setting(
         restore_sync_settings_on_timeout(running) as previous,
         restore_primary_on_abort(primary, replicas),
     ):
-        states_before = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
+        states_before = _read_sync_states(connection)
         flushed_lsn = sql.read_wal_position(connection).flushed or 0
+
         # The order of the changes matters. A failover cannot query a dead primary, so it reads
         # synchronous_standby_names on the replicas, and assumes that every acknowledged commit is on that many
         # replicas. A replica's value must therefore never require more replicas than the primary's. To lower the
@@ -111,33 +110,61 @@ def apply_sync_setting(
         if wanted.guaranteed_replicas and previous[primary.name].level not in REMOTE_LEVELS:
             _warn_if_statements_keep_old_level(primary, connection)
 
-        def is_applied() -> bool:
-            following = sql.list_streaming_replicas(connection, flushed_lsn) & expected.keys()
-            rows = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
-            states = {name: state for name, state in rows.items() if name in following}
-            if states != expected:
-                return False
-            return sql.read_settings(connection, ["synchronous_commit"])["synchronous_commit"] == wanted.level
-
-        wait_until(is_applied, deadline - time.monotonic(), f"replicas to stream with sync_state {expected}", primary)
+        wait_until(
+            lambda: _is_applied(connection, wanted, expected, flushed_lsn),
+            deadline - time.monotonic(),
+            f"replicas to stream with sync_state {expected}",
+            primary,
+        )
         wait_until_enforced(primary, connection, wanted, max(0.0, deadline - time.monotonic()))
         for node in replicas:
             configure_node(node, wanted)
-        synchronous = [name for name, state in expected.items() if state in _SYNCHRONOUS_STATES]
-        newly_synchronous = {name for name in synchronous if states_before.get(name) not in _SYNCHRONOUS_STATES}
-        if not newly_synchronous or not _is_log_readable(primary, connection):
-            return all_states
-        # Wait for the log line "is now a synchronous standby". The primary writes it at the replica's next status
-        # report, within wal_receiver_status_interval. An older line counts too, because the primary writes no new one
-        # if the replica was already synchronous at its previous report.
-        wait_until(
-            lambda: newly_synchronous <= set(read_logged_sync_standbys(primary)),
-            max(0.0, deadline - time.monotonic()),
-            f"the server log to report {', '.join(sorted(newly_synchronous))} as synchronous",
-            primary,
-            interval_s=0.05,
-        )
+
+        newly_synchronous = _select_synchronous(expected) - _select_synchronous(states_before)
+        if newly_synchronous and _is_log_readable(primary, connection):
+            _wait_until_logged_as_synchronous(primary, newly_synchronous, max(0.0, deadline - time.monotonic()))
     return all_states
+
+
+def _list_connected_replicas(replicas: Sequence[Node], excluded: Collection[str]) -> list[str]:
+    """Return the names of the replicas that are neither `excluded` nor disconnected by `Node.disconnect`."""
+    return [node.name for node in replicas if node.name not in excluded and not disconnection.is_disconnected(node)]
+
+
+def _read_sync_states(connection: sql.Connection) -> dict[str, str]:
+    """Return pg_stat_replication.sync_state by application_name."""
+    return {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
+
+
+def _select_synchronous(sync_states: Mapping[str, str]) -> set[str]:
+    """Return the names of the replicas whose sync_state lets them acknowledge commits."""
+    return {name for name, state in sync_states.items() if state in _SYNCHRONOUS_STATES}
+
+
+def _is_applied(
+    connection: sql.Connection, wanted: SyncReplicationSetting, expected: Mapping[str, str], flushed_lsn: int
+) -> bool:
+    """Return whether the replicas stream with the `expected` sync_state, and synchronous_commit is as wanted."""
+    following = sql.list_streaming_replicas(connection, flushed_lsn) & expected.keys()
+    states = {name: state for name, state in _read_sync_states(connection).items() if name in following}
+    if states != expected:
+        return False
+    return sql.read_settings(connection, ["synchronous_commit"])["synchronous_commit"] == wanted.level
+
+
+def _wait_until_logged_as_synchronous(primary: Node, names: set[str], deadline_s: float) -> None:
+    """Wait for the log line "is now a synchronous standby" of each of these replicas. Raises WaitTimeout.
+
+    The primary writes it at the replica's next status report, within wal_receiver_status_interval. An older line counts
+    too, because the primary writes no new one if the replica was already synchronous at its previous report.
+    """
+    wait_until(
+        lambda: names <= set(read_logged_sync_standbys(primary)),
+        deadline_s,
+        f"the server log to report {', '.join(sorted(names))} as synchronous",
+        primary,
+        interval_s=0.05,
+    )
 
 
 def _is_log_readable(node: Node, connection: sql.Connection) -> bool:
