@@ -49,28 +49,48 @@ def read_connection_strings(environment: Mapping[str, str], *, pools: bool = Fal
             "a YAML file that lists them"
         )
         raise BadInput("no servers to attach", remedy=make_env_variable_remedy(ATTACH_VARIABLE, expected))
-    is_file = value.endswith(_YAML_SUFFIXES) and not re.search("://|password *=", value)
-    entries: Any = _read_yaml(Path(value).expanduser()) if is_file else value.split()
-    if not is_file and not all(entry.startswith((*_URI_SCHEMES, *_PATRONI_SCHEMES)) for entry in entries):
+    servers = []
+    for name, dsn in _read_entries(value):
+        servers += _expand_entry(str(name), dsn)
+    strings = {name or f"pg{number}": dsn for number, (name, dsn) in enumerate(servers, 1)}
+
+    problems = []
+    for name, dsn in strings.items():
+        problem = find_syntax_problem(dsn) or _find_address_problem(str(dsn))
+        if problem:
+            problems.append(f"{name}: {problem}")
+    if problems:
+        raise BadInput(problems, subject=ATTACH_VARIABLE)
+
+    valid_strings = {name: str(dsn) for name, dsn in strings.items()}
+    if not pools:
+        duplicates = _find_duplicate_servers(valid_strings)
+        if duplicates:
+            raise BadInput(duplicates, subject=ATTACH_VARIABLE)
+    return valid_strings
+
+
+def _read_entries(value: str) -> list[tuple[object, object]]:
+    """Return the (name, connection string) pairs in a value of LABKIT_ATTACH. An unnamed entry has the name ""."""
+    if _is_yaml_path(value):
+        entries: Any = _read_yaml(Path(value).expanduser())
+        if isinstance(entries, dict):
+            return list(entries.items())
+        return [("", dsn) for dsn in entries]
+    uris = value.split()
+    if not all(uri.startswith((*_URI_SCHEMES, *_PATRONI_SCHEMES)) for uri in uris):
         # Require URIs: a keyword/value connection string contains spaces itself, so it cannot be split.
         raise BadInput(
             f"{ATTACH_VARIABLE} takes URIs separated by spaces, such as postgresql://user@host1/labkit, or the path of "
             "a YAML file (its name ends in .yaml), which may hold connection strings of any form. A space in a "
             "password is written %20"
         )
-    named_entries = entries.items() if isinstance(entries, dict) else [("", dsn) for dsn in entries]
-    servers = [server for name, dsn in named_entries for server in _expand_entry(str(name), dsn)]
-    strings = {name or f"pg{i}": dsn for i, (name, dsn) in enumerate(servers, 1)}
-    problems = [
-        f"{name}: {problem}"
-        for name, dsn in strings.items()
-        if (problem := find_syntax_problem(dsn) or _find_address_problem(str(dsn)))
-    ]
-    if not problems and not pools:
-        problems = _find_duplicate_servers({name: str(dsn) for name, dsn in strings.items()})
-    if problems:
-        raise BadInput(problems, subject=ATTACH_VARIABLE)
-    return {name: str(dsn) for name, dsn in strings.items()}
+    return [("", uri) for uri in uris]
+
+
+def _is_yaml_path(value: str) -> bool:
+    """Return whether `value` names a YAML file, and is not a connection string that happens to end in .yaml."""
+    return value.endswith(_YAML_SUFFIXES) and not re.search("://|password *=", value)
 
 
 def derive_replicas_parameter(environment: Mapping[str, str]) -> dict[str, int]:

@@ -29,6 +29,7 @@ from labkit.clusters.replication import disconnection
 from labkit.errors import BadInput, ClusterError
 
 _MAINTENANCE_DATABASES = ("postgres", "template1")
+_DATABASES_QUERY = "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1"
 _HAS_TABLES = """
 SELECT EXISTS (
     SELECT FROM pg_class WHERE relkind IN ('r', 'p') AND relpersistence <> 't'
@@ -76,36 +77,32 @@ def compose(
     all_servers = find_servers(containers)
     servers = _choose_cluster(name, containers, all_servers, service)
     members = [containers[member] for member in servers]
-    clients = [container for other, container in containers.items() if other not in servers]
-    if (own := source.labkit_container) and own.labels.get(PROJECT_LABEL) == name:
-        clients.append(own)  # A dev container's variables may name the login and the database.
+    clients = _list_client_containers(source, name, containers, servers)
     separate = _list_separate_servers(name, all_servers, servers)
     if separate and name == LISTED_PROJECT and service is None:
         remedy = make_text_remedy(f"correct the list, or the servers: {REPLICA_ADVICE}")
         raise BadInput(f"project: {describe_separate_servers(separate)}", remedy=remedy)
+
     source.join_networks(members)
     mentioned = _list_logins(members, servers.values(), clients)
     secrets = {password or "", *(login.password for login in mentioned)}
     controls = [ServerControlWithFiles(source, name, member, server, secrets) for member, server in servers.items()]
     records = StackRecords.of(controls[0])
-    if (record := records.read_failover()) and (saved := record.connection):
-        login, database = Login(saved["user"], saved["password"]), database or saved["dbname"]
-        found: list[ComposeNode] = [OperableNode(control, login, database) for control in controls]
-        primaries.warn_about_several_primaries(found)
-        print_notice(f"{name}: {UNFINISHED_UNDO}")
-        image = members[0].attrs["Config"]["Image"]
-        return ComposeCluster(source, name, found, database=database, image=image, version=saved["version"])
+    record = records.read_failover()
+    if record and record.connection:
+        return _open_cluster_with_unfinished_undo(source, name, controls, members[0], record.connection, database)
+
     control, login, first_database = _log_in(controls, _apply_arguments(mentioned, user, password), database)
     primaries.warn_about_several_primaries(ComposeNode(each, login, first_database) for each in controls)
     with ComposeNode(control, login, first_database)._own_session() as connection:
         version = _check_version(connection)
-        query = "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1"
-        databases = [row[0] for row in connection.execute(query)]
+        databases = [row[0] for row in connection.execute(_DATABASES_QUERY)]
     if database is None:
         database = _choose_database(control, login, databases, members, clients)
     elif database not in (*databases, first_database):
         raise BadInput(f"database: {control.name} has no database {database!r}; it has {', '.join(databases)}")
-    nodes: list[ComposeNode] = [OperableNode(control, login, database) for control in controls]
+
+    nodes: list[ComposeNode] = [OperableNode(each, login, database) for each in controls]
     _inspect_nodes(nodes)
     image = containers[control.name].attrs["Config"]["Image"]
     cluster = ComposeCluster(source, name, nodes, database=database, image=image, version=version)
@@ -122,6 +119,35 @@ def _check_arguments(project: object, **optional: object) -> None:
         problems.insert(0, "project: must be the name or the folder of a Compose project, or a list of container names")
     if problems:
         raise BadInput(problems, subject="arguments")
+
+
+def _list_client_containers(
+    source: ProjectEngine, project: str, containers: Mapping[str, Container], servers: Mapping[str, Server]
+) -> list[Container]:
+    """List the project's containers other than the cluster's servers. Their variables may name a login or database."""
+    clients = [container for name, container in containers.items() if name not in servers]
+    own = source.labkit_container
+    if own and own.labels.get(PROJECT_LABEL) == project:  # labkit runs in the project's dev container
+        clients.append(own)
+    return clients
+
+
+def _open_cluster_with_unfinished_undo(
+    source: ProjectEngine,
+    project: str,
+    controls: Sequence[ServerControlWithFiles],
+    first_member: Container,
+    saved: Mapping[str, str],
+    database: str | None,
+) -> ComposeCluster:
+    """Return the cluster with the login that an interrupted `undo_failover` has saved: all servers may be down."""
+    login = Login(saved["user"], saved["password"])
+    database = database or saved["dbname"]
+    nodes: list[ComposeNode] = [OperableNode(control, login, database) for control in controls]
+    primaries.warn_about_several_primaries(nodes)
+    print_notice(f"{project}: {UNFINISHED_UNDO}")
+    image = first_member.attrs["Config"]["Image"]
+    return ComposeCluster(source, project, nodes, database=database, image=image, version=saved["version"])
 
 
 def _print_problems(cluster: ComposeCluster, containers: Mapping[str, Container], separate: Sequence[str]) -> None:

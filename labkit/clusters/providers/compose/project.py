@@ -1,7 +1,7 @@
 """The containers of a stack, found by Compose's labels or by their names, and what their configuration says."""
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
 
@@ -42,13 +42,10 @@ class ProjectEngine(Engine):
         """
         existing = self._list_by_name()
         if not isinstance(project, str | os.PathLike):
-            if unknown := [name for name in project if name not in existing]:
-                listing = f"{' or '.join(map(repr, unknown))}; it has {', '.join(sorted(existing)) or 'none'}"
-                raise BadInput(f"project: Docker has no container {listing}")
+            _check_containers_exist(project, existing)
             self._listed_names = list(project)
             return LISTED_PROJECT
-        others = [each for each in existing.values() if not self._runs_labkit(each["Id"], each["Command"] or "")]
-        labels = [summary["Labels"] for summary in others if PROJECT_LABEL in (summary["Labels"] or ())]
+        labels = self._list_project_labels(existing.values())
         names = sorted({label_set[PROJECT_LABEL] for label_set in labels})
         if isinstance(project, str) and project in names:
             return project
@@ -58,18 +55,35 @@ class ProjectEngine(Engine):
             return matches[0]
         if matches:
             raise BadInput(f"project: {path} has the projects {', '.join(matches)}; pass one of these names")
+        raise self._explain_unknown_project(project, names, existing)
+
+    def _list_project_labels(self, summaries: Iterable[Mapping[str, Any]]) -> list[dict[str, str]]:
+        """Return the labels of each container that belongs to a Compose project, except those that run labkit."""
+        labels = []
+        for summary in summaries:
+            if self._runs_labkit(summary["Id"], summary["Command"] or ""):
+                continue
+            if PROJECT_LABEL in (summary["Labels"] or ()):
+                labels.append(summary["Labels"])
+        return labels
+
+    def _explain_unknown_project(
+        self, project: str | os.PathLike[str], project_names: Sequence[str], existing: Mapping[str, Mapping[str, Any]]
+    ) -> BadInput:
+        """Return the error for a name or path that matches no project. `existing` has the containers by name."""
+        path, own = os.fspath(project), self.labkit_container
+        listing = ", ".join(project_names)
         if own and project in (own.name, own.labels.get(PROJECT_LABEL)):
-            raise BadInput(
-                f"project: {path} only runs labkit itself; Docker has {', '.join(names) or 'no other project'}"
-            )
+            return BadInput(f"project: {path} only runs labkit itself; Docker has {listing or 'no other project'}")
         if project in existing:
-            remedy = f"list all containers of the stack, as in `labkit.compose([{project!r}, …])`"
-            if owner := (existing[str(project)]["Labels"] or {}).get(PROJECT_LABEL):
-                remedy = f"call `labkit.compose({owner!r})`"
-            raise BadInput(f"project: {project} is a container, not a Compose project", remedy=make_text_remedy(remedy))
-        raise BadInput(
-            f"project: no Compose project has the name or folder {os.fspath(project)!r}; "
-            f"Docker has {', '.join(names) or 'no projects'}",
+            owner = (existing[path]["Labels"] or {}).get(PROJECT_LABEL)
+            if owner:
+                remedy = make_text_remedy(f"call `labkit.compose({owner!r})`")
+            else:
+                remedy = make_text_remedy(f"list all containers of the stack, as in `labkit.compose([{project!r}, …])`")
+            return BadInput(f"project: {project} is a container, not a Compose project", remedy=remedy)
+        return BadInput(
+            f"project: no Compose project has the name or folder {path!r}; Docker has {listing or 'no projects'}",
             remedy=[
                 make_text_remedy("start the project with `docker compose up -d`"),
                 make_text_remedy("for containers of `docker run`, pass a list of their names"),
@@ -214,3 +228,10 @@ def find_address(container: Container, port: int) -> tuple[str, int] | None:
             if binding["HostPort"].isdecimal() and int(binding["HostPort"]):
                 return _LOOPBACK.get(binding["HostIp"], binding["HostIp"]), int(binding["HostPort"])
     return next(((address, port) for address in list_ip_addresses(container)), None)
+
+
+def _check_containers_exist(names: Sequence[str], existing: Collection[str]) -> None:
+    unknown = [name for name in names if name not in existing]
+    if unknown:
+        listing = f"{' or '.join(map(repr, unknown))}; it has {', '.join(sorted(existing)) or 'none'}"
+        raise BadInput(f"project: Docker has no container {listing}")

@@ -175,6 +175,7 @@ def _check_runs_as_requested(
 def _prepare_files(
     node: Node, server: EmbeddedServer, signal: str | None, values: Mapping[str, str | None], *, is_first_start: bool
 ) -> None:
+    """Write the signal file, and write `values` to postgresql.auto.conf together with the changes that they need."""
     if signal:
         for kind in _SIGNALS:  # standby.signal would take precedence over recovery.signal
             server.remove_file(f"{kind}.signal")
@@ -189,21 +190,45 @@ def _prepare_files(
         changes["recovery_target_action"] = "promote"
     conninfo = {**stored, **values}.get("primary_conninfo") or ""
     if is_first_start:
-        # A base backup includes the postgresql.auto.conf of its source, which may be a replica with a slot.
-        others = [other for other in node._cluster_nodes if other.name != node.name]
-        slots = {get_embedded_server(other).read_auto_conf().get("primary_slot_name") for other in others}
-        if stored.get("primary_slot_name") in slots | {other.name for other in others}:
-            changes["primary_slot_name"] = None
-        upstream = find_upstream_by_port(node, conninfo)
-        inherited = stored.items() & get_embedded_server(upstream).read_auto_conf().items() if upstream else set()
-        if signal != "recovery":  # at the target of a restored upstream, its standby would promote itself
-            changes |= {name: None for name, _ in inherited if name.startswith("recovery_target")}
-        if upstream is None or upstream.is_standalone or not (server.data_directory / "standby.signal").exists():
-            changes |= INDEPENDENT_SETTINGS | {"archive_library": None, "synchronized_standby_slots": None}
+        changes |= _build_resets_of_inherited_settings(node, server, signal, stored, conninfo)
     changes |= values
     if conninfo and (is_first_start or "primary_conninfo" in values):
         changes["primary_conninfo"] = _adapt_conninfo(node, conninfo)
     server.update_auto_conf(changes)
+
+
+def _build_resets_of_inherited_settings(
+    node: Node, server: EmbeddedServer, signal: str | None, stored: Mapping[str, str], conninfo: str
+) -> dict[str, str | None]:
+    """Return the changes that a base backup needs before its first start. None resets a setting.
+
+    A base backup includes the postgresql.auto.conf of its source, whose settings are `stored`.
+    """
+    changes: dict[str, str | None] = {}
+    if stored.get("primary_slot_name") in _list_slot_names_of_other_nodes(node):  # the source may be a replica
+        changes["primary_slot_name"] = None
+    upstream = find_upstream_by_port(node, conninfo)
+    if upstream is not None:
+        inherited = stored.items() & get_embedded_server(upstream).read_auto_conf().items()
+        if signal != "recovery":  # at the target of a restored upstream, its standby would promote itself
+            changes |= {name: None for name, _ in inherited if name.startswith("recovery_target")}
+    if not _will_stream_from_member(server, upstream):
+        changes |= INDEPENDENT_SETTINGS
+        changes |= {"archive_library": None, "synchronized_standby_slots": None}
+    return changes
+
+
+def _list_slot_names_of_other_nodes(node: Node) -> set[str | None]:
+    """Return each other node's primary_slot_name, None if it has none, and its name, which labkit gives its slot."""
+    others = [other for other in node._cluster_nodes if other.name != node.name]
+    configured = {get_embedded_server(other).read_auto_conf().get("primary_slot_name") for other in others}
+    return configured | {other.name for other in others}
+
+
+def _will_stream_from_member(server: EmbeddedServer, upstream: Node | None) -> bool:
+    if upstream is None or upstream.is_standalone:
+        return False
+    return (server.data_directory / "standby.signal").exists()
 
 
 def _check_may_start_as_standby(node: Node, server: EmbeddedServer) -> None:

@@ -267,87 +267,86 @@ class EmbeddedProvider:
     # --- resuming -------------------------------------------------------------------------------------------------
 
     def _resume(self, recorded: ClusterState, spec: ClusterSpec) -> Cluster:
+        """Start an existing cluster with the settings of `spec`, and add the replicas that it lacks."""
         account = server_account.choose_server_account()
         recorded.extension = self.extension or recorded.extension
         postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), account)
         clusters = paths.clusters_folder()
         spec = spec.adapt_to_existing_nodes(recorded.ready_member_names)
         creation.check_matches_spec(recorded, spec, postgres)
+
+        # Clean up after earlier processes.
         without_data = [node.name for node in recorded.members if node.ready and not node.has_data]
-        for node in [node for node in recorded.nodes if not node.ready]:
-            # Remove the remains of an interrupted attempt to add this node.
-            server_account_files.kill_processes_and_delete_folder(node.folder)
-            recorded.nodes.remove(node)
+        _remove_unfinished_nodes(recorded)
         recorded.binaries, recorded.version = postgres.folder, postgres.version
         OnDemandRelays(recorded.servers, self.build_cluster(recorded, recorded.nodes).nodes).remove()
         # If another process has taken a node's port, give the node a new one. Do this before `check_one_primary`: if it
         # finds two primaries, the user must rejoin the old one, which needs a free port to start. Under an HA manager
         # the ports cannot change, because they are stored in its DCS.
-        if not (state.get_cluster_folder(clusters, recorded.name) / "manager.json").exists():
+        has_ha_manager = (state.get_cluster_folder(clusters, recorded.name) / "manager.json").exists()
+        if not has_ha_manager:
             self.reassign_taken_ports(recorded, spec)
-        settings = recorded.settings if spec.settings is None else {k: str(v) for k, v in spec.settings.items()}
+
+        # Configure and start the existing members.
+        if spec.settings is None:
+            settings = recorded.settings
+            set_or_cleared: set[str] = set()
+        else:
+            settings = {name: str(value) for name, value in spec.settings.items()}
+            set_or_cleared = {*settings, *recorded.settings}
+        self._prepare_members_for_start(recorded, spec, settings, without_data)
+        self._apply_changed_settings(recorded, settings, without_data)
+        cluster = self.build_cluster(recorded, recorded.nodes)
+        startup_checks.start_all_nodes(cluster._without_standalone_nodes(), READY_DEADLINE_S, without_data)
+        if postgres.major >= 16:
+            _warn_about_servers_without_require_auth(recorded)
+
+        # Add the missing replicas.
+        missing = _list_missing_node_names(recorded, spec)
+        if missing:
+            _check_replicas_can_be_added(recorded, cluster, missing)
+            added = _record_new_nodes(recorded, missing, _choose_new_ports(recorded, spec, missing))
+            cluster = self.build_cluster(recorded, recorded.nodes)
+            self._add_replicas(recorded, cluster, added, postgres, account)
+        else:
+            server_exits.wait_streaming_or_exit(cluster, READY_DEADLINE_S)
+
+        state.write_cluster_state(clusters, recorded)
+        settings_change.warn_about_overrides(cluster._without_standalone_nodes(), set_or_cleared)
+        _resume_standalone_nodes(cluster)
+        return cluster
+
+    def _prepare_members_for_start(
+        self, recorded: ClusterState, spec: ClusterSpec, settings: dict[str, str], without_data: Sequence[str]
+    ) -> None:
+        """Check the members' roles and the configuration files, then recover from a killed `Node.configure`."""
         cluster = self.build_cluster(recorded, recorded.nodes)._without_standalone_nodes()
         with_data = [node for node in cluster.nodes if node.name not in without_data]
         primaries = [node.name for node in with_data if get_embedded_server(node).starts_as_primary]
         startup_checks.check_one_primary(cluster, primaries)
         running = [node for node in cluster.nodes if node.control.running()]
-        if settings != recorded.settings or len(running) < len(spec.node_names):  # a server will read the files
+        will_read_config_files = settings != recorded.settings or len(running) < len(spec.node_names)
+        if will_read_config_files:
             config_files.check_files(settings, spec.replicas)
-        set_or_cleared = set() if spec.settings is None else {*settings, *recorded.settings}
         for member in with_data:
             manual_start.recover_from_killed_configure(member, READY_DEADLINE_S)
-        # After a kill, servers may run with settings that cluster.json lacks. This file names those settings.
-        pending = state.get_cluster_folder(clusters, recorded.name) / "pending_settings"
+
+    def _apply_changed_settings(
+        self, recorded: ClusterState, settings: dict[str, str], without_data: Sequence[str]
+    ) -> None:
+        """Apply `settings` if they differ from those in use, unless a member has lost its data."""
         differing = {name for name, _ in recorded.settings.items() ^ settings.items()}
-        differing.update(pending.read_text(encoding="utf-8").split() if pending.exists() else ())
-        if differing and not without_data:
-            write_atomically(pending, "\n".join(differing), durable=False)
-            try:
-                self._apply_settings(recorded, settings, differing)
-            finally:
-                pending.unlink()
-        cluster = self.build_cluster(recorded, recorded.nodes)
-        startup_checks.start_all_nodes(cluster._without_standalone_nodes(), READY_DEADLINE_S, without_data)
-        if postgres.major >= 16 and (
-            outdated := [
-                node.name for node in recorded.nodes if processes.was_started_without_require_auth(node.data_directory)
-            ]
-        ):
-            print_notice(
-                f"{', '.join(outdated)}: started by an earlier labkit. As replicas they give their password to "
-                "any process that binds the port of a dead primary; take the cluster down and bring it up again",
-                stderr=True,
-            )
-        missing = [name for name in spec.node_names if name not in {node.name for node in recorded.nodes}]
-        # After a removal or a failover, the remaining nodes need not be the first ones.
-        present = [node for node in recorded.nodes if not node.added or node.name in spec.node_names]
-        missing = missing[: max(0, len(spec.node_names) - len(present))]
-        if missing:
-            with cluster.primary()._own_session() as connection:
-                low_level_backup.check_no_tablespaces(connection, missing[0])
-            taken = [node.port for node in recorded.nodes]
-            size = max(get_embedded_server(node).disk_usage()["data_directory_bytes"] for node in cluster._member_nodes)
-            needed = len(missing) * (size + startup_checks.DISK_BYTES_PER_NODE)
-            startup_checks.check_disk_space(recorded.servers, needed, format_quantity(len(missing), "more replica"))
-            if spec.base_port:
-                ports = [spec.base_port + spec.node_names.index(name) for name in missing]
-                for name, port in zip(missing, ports, strict=True):
-                    local_ports.check_port_free(name, port, spec.name)
-            else:
-                ports = local_ports.find_free_ports(len(missing), 0, missing, taken)
-            added = [NodeState(name, port, recorded.servers / name) for name, port in zip(missing, ports, strict=True)]
-            recorded.nodes = sorted([*recorded.nodes, *added], key=lambda node: (node.added, node.name))
-            state.write_cluster_state(clusters, recorded)
-            for node in added:
-                server_account_files.kill_processes_and_delete_folder(node.folder)
-            cluster = self.build_cluster(recorded, recorded.nodes)
-            self._add_replicas(recorded, cluster, added, postgres, account)
-        else:
-            server_exits.wait_streaming_or_exit(cluster, READY_DEADLINE_S)
-        state.write_cluster_state(clusters, recorded)
-        settings_change.warn_about_overrides(cluster._without_standalone_nodes(), set_or_cleared)
-        _resume_standalone_nodes(cluster)
-        return cluster
+        # After a kill, servers may run with settings that cluster.json lacks. This file names those settings.
+        pending = state.get_cluster_folder(paths.clusters_folder(), recorded.name) / "pending_settings"
+        if pending.exists():
+            differing.update(pending.read_text(encoding="utf-8").split())
+        if not differing or without_data:
+            return
+        write_atomically(pending, "\n".join(differing), durable=False)
+        try:
+            self._apply_settings(recorded, settings, differing)
+        finally:
+            pending.unlink()
 
     def reassign_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
         """Give a free port to each stopped node whose port is taken.
@@ -491,6 +490,64 @@ def _mark_incomplete(recorded: ClusterState) -> None:
     for node in recorded.nodes:
         if not any(path.is_symlink() for path in (node.folder, node.data_directory)):  # a purge follows no link
             (node.data_directory / "PG_VERSION").unlink(missing_ok=True)
+
+
+def _remove_unfinished_nodes(recorded: ClusterState) -> None:
+    """Remove the remains of each interrupted attempt to add a node."""
+    unfinished = [node for node in recorded.nodes if not node.ready]
+    for node in unfinished:
+        server_account_files.kill_processes_and_delete_folder(node.folder)
+        recorded.nodes.remove(node)
+
+
+def _warn_about_servers_without_require_auth(recorded: ClusterState) -> None:
+    outdated = [node.name for node in recorded.nodes if processes.was_started_without_require_auth(node.data_directory)]
+    if outdated:
+        print_notice(
+            f"{', '.join(outdated)}: started by an earlier labkit. As replicas they give their password to "
+            "any process that binds the port of a dead primary; take the cluster down and bring it up again",
+            stderr=True,
+        )
+
+
+def _list_missing_node_names(recorded: ClusterState, spec: ClusterSpec) -> list[str]:
+    """Return names for the replicas that the cluster needs to reach the size of `spec`."""
+    existing_names = {node.name for node in recorded.nodes}
+    unused_names = [name for name in spec.node_names if name not in existing_names]
+    # Go by the number of nodes: after a removal or a failover, the remaining nodes need not be the first ones.
+    present = [node for node in recorded.nodes if not node.added or node.name in spec.node_names]
+    missing_count = max(0, len(spec.node_names) - len(present))
+    return unused_names[:missing_count]
+
+
+def _check_replicas_can_be_added(recorded: ClusterState, cluster: Cluster, names: Sequence[str]) -> None:
+    """Refuse to add replicas if the primary has tablespaces, or if the disk has no room for their base backups."""
+    with cluster.primary()._own_session() as connection:
+        low_level_backup.check_no_tablespaces(connection, names[0])
+    size = max(get_embedded_server(node).disk_usage()["data_directory_bytes"] for node in cluster._member_nodes)
+    needed = len(names) * (size + startup_checks.DISK_BYTES_PER_NODE)
+    startup_checks.check_disk_space(recorded.servers, needed, format_quantity(len(names), "more replica"))
+
+
+def _choose_new_ports(recorded: ClusterState, spec: ClusterSpec, names: Sequence[str]) -> list[int]:
+    """Return a port for each new node. With `spec.base_port`, raise ClusterError if a node's own port is taken."""
+    if not spec.base_port:
+        taken = [node.port for node in recorded.nodes]
+        return local_ports.find_free_ports(len(names), 0, names, taken)
+    ports = [spec.base_port + spec.node_names.index(name) for name in names]
+    for name, port in zip(names, ports, strict=True):
+        local_ports.check_port_free(name, port, spec.name)
+    return ports
+
+
+def _record_new_nodes(recorded: ClusterState, names: Sequence[str], ports: Sequence[int]) -> list[NodeState]:
+    """Add nodes that are not yet ready to cluster.json, then delete any leftovers in their folders."""
+    added = [NodeState(name, port, recorded.servers / name) for name, port in zip(names, ports, strict=True)]
+    recorded.nodes = sorted([*recorded.nodes, *added], key=lambda node: (node.added, node.name))
+    state.write_cluster_state(paths.clusters_folder(), recorded)
+    for node in added:
+        server_account_files.kill_processes_and_delete_folder(node.folder)
+    return added
 
 
 def _resume_standalone_nodes(cluster: Cluster) -> None:
