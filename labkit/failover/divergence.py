@@ -26,29 +26,33 @@ def find_diverged_nodes(
     If `primary` itself has no connection, another node may have been promoted since it failed. The nodes are then
     compared with that newer primary. Pass `is_latest_primary` if no such promotion can have happened.
     """
-    histories = {
-        node.name: timeline_history.read_server_history(sessions[node.name])
-        if node.name in sessions
-        else offline_state.read_timeline_history(node)
-        for node in cluster._member_nodes
-    }
-    recorded, reference = read_diverged_nodes(cluster), histories.pop(primary.name)
+    histories = {node.name: _read_history(node, sessions) for node in cluster._member_nodes}
+    recorded = read_diverged_nodes(cluster)
+    reference = histories.pop(primary.name)
     if reference is None:
         return recorded - {primary.name}
     others = {name: other for name, other in histories.items() if other is not None}
+
+    # Successors are on a timeline that began after `primary` failed.
     successors = set()
-    if primary.name not in sessions and not is_latest_primary:
+    may_have_successor = primary.name not in sessions and not is_latest_primary
+    if may_have_successor:
         successors = {name for name, other in others.items() if _is_descendant_timeline(other, reference)} - recorded
-    if unresponsive := sorted(successors - sessions.keys()):
-        primary = cluster.node(
-            max(unresponsive, key=lambda name: (others[name].timeline, _would_start_as_primary(cluster.node(name))))
-        )
+    unresponsive_successors = successors - sessions.keys()
+    if unresponsive_successors:
+        primary = _choose_latest_primary(cluster, unresponsive_successors, others)
         reference = others.pop(primary.name)
-    diverged = {name for name, other in others.items() if reference.conflicts_with(other)}
-    diverged |= {
-        name for name, other in others.items() if other.timeline > reference.timeline and name not in successors
-    }
-    undetermined = {name for name, other in others.items() if reference.conflicts_with(other) is None}
+
+    diverged: set[str] = set()
+    undetermined: set[str] = set()
+    for name, other in others.items():
+        has_conflict = reference.conflicts_with(other)
+        has_later_timeline = other.timeline > reference.timeline
+        if has_conflict or (has_later_timeline and name not in successors):
+            diverged.add(name)
+        if has_conflict is None:
+            undetermined.add(name)
+
     # If `primary` is itself marked as diverged, it was promoted by hand, and its history is now the correct one. So the
     # marks are reversed: marked nodes are taken to share that history. An unmarked node counts as diverged if comparing
     # its timeline history with the primary's is inconclusive.
@@ -57,10 +61,32 @@ def find_diverged_nodes(
     # Another primary with the same timeline ID counts as diverged, and so do its replicas. Identify those replicas by
     # the names of that primary's replication slots.
     for name in others.keys() - recorded:
-        node, is_rejoining = cluster.node(name), progress_journal.read_rejoin_state(cluster, name).begun
-        if others[name].timeline == reference.timeline and not is_rejoining and _would_start_as_primary(node):
-            diverged |= {name} | undetermined.intersection(offline_state.read_slot_names(node))
+        node = cluster.node(name)
+        if _is_primary_with_same_timeline_id(cluster, node, others[name], reference):
+            diverged.add(name)
+            diverged |= undetermined.intersection(offline_state.read_slot_names(node))
     return diverged | recorded
+
+
+def _read_history(node: Node, sessions: Mapping[str, sql.Connection]) -> TimelineHistory | None:
+    """Query a node's timeline history if it has a connection, or else read it from the node's files."""
+    if node.name in sessions:
+        return timeline_history.read_server_history(sessions[node.name])
+    return offline_state.read_timeline_history(node)
+
+
+def _choose_latest_primary(cluster: Cluster, names: Iterable[str], histories: Mapping[str, TimelineHistory]) -> Node:
+    """Return the node with the highest timeline ID. Among several, prefer one that would start as a primary."""
+    nodes = [cluster.node(name) for name in sorted(names)]
+    return max(nodes, key=lambda node: (histories[node.name].timeline, _would_start_as_primary(node)))
+
+
+def _is_primary_with_same_timeline_id(
+    cluster: Cluster, node: Node, history: TimelineHistory, reference: TimelineHistory
+) -> bool:
+    if progress_journal.read_rejoin_state(cluster, node.name).begun:
+        return False
+    return history.timeline == reference.timeline and _would_start_as_primary(node)
 
 
 def _is_descendant_timeline(other: TimelineHistory, reference: TimelineHistory) -> bool:

@@ -73,46 +73,73 @@ class FollowingReplicas:
         Replicas that need a rejoin are skipped. A cascaded replica keeps its entry in `upstreams` if that node can
         follow, unless the new primary would have fewer than `direct_needed` direct standbys.
         """
-        # Never repoint a diverged replica. It would report the end of its own WAL to the new primary, and so
-        # acknowledge commits that it has not received.
-        excluded = {*divergence.read_diverged_nodes(self._cluster), *self._need_rejoin}
-        replicas = [
-            *self.eligible_replica_names,
-            *(name for name in self._names if name in self.left_behind.keys() - excluded),
-        ]
+        replicas = self._list_replicas_to_repoint()
         former = {name: upstream for name, upstream in (upstreams or {}).items() if name in (*replicas, new.name)}
         former_slots = {name: self._read_slot_name(name, new) for name in former}
         kept = {
             name: upstream for name, upstream in former.items() if self._has_slot(upstream, former_slots[name], new)
         }
+        plan, moved_for_quorum = self._apply_plans_until_stable(replicas, kept, new, direct_needed, deadline_s)
+        for name, upstream in former.items():
+            has_moved = plan.get(name) != upstream
+            if has_moved and name != new.name:
+                reason = f"{upstream} cannot serve it now"
+                if name in moved_for_quorum:
+                    reason = "commits need it as a synchronous standby"
+                log.warning("%s now follows %s instead of %s: %s", name, new.name, upstream, reason)
+            slot = former_slots[name]
+            if slot and (has_moved or self._uses_other_slot(name, slot, new)):
+                self._drop_former_slot(upstream, slot)
+
+    def _list_replicas_to_repoint(self) -> list[str]:
+        """List the eligible replicas, then those left behind that can follow later without a rejoin."""
+        # Never repoint a diverged replica. It would report the end of its own WAL to the new primary, and so
+        # acknowledge commits that it has not received.
+        excluded = {*divergence.read_diverged_nodes(self._cluster), *self._need_rejoin}
+        following_later = [name for name in self._names if name in self.left_behind and name not in excluded]
+        return [*self.eligible_replica_names, *following_later]
+
+    def _apply_plans_until_stable(
+        self, replicas: Sequence[str], kept: Mapping[str, str], new: Node, direct_needed: int, deadline_s: float
+    ) -> tuple[dict[str, str], set[str]]:
+        """Plan each replica's upstream and apply the plan, until the plan no longer changes.
+
+        It changes if a replica fails to follow that is an upstream, or a direct standby that commits need. `kept` has
+        the upstreams that the replicas should keep if possible. Return the last plan, and the replicas that have left
+        a healthy upstream to become synchronous standbys.
+        """
         deadline = time.monotonic() + deadline_s
         applied: dict[str, str] = {}
-        needed: set[str] = set()
-        # Plan again whenever a replica fails to follow: it may be an upstream, or a direct standby that commits need.
-        while applied != (
-            plan := cascades.plan_upstreams(replicas, kept, new.name, self.eligible_replica_names, direct_needed)
-        ):
+        moved_for_quorum: set[str] = set()
+        while True:
+            healthy = self.eligible_replica_names
+            plan = cascades.plan_upstreams(replicas, kept, new.name, healthy, direct_needed)
+            if plan == applied:
+                return applied, moved_for_quorum
             changed = [name for name in replicas if plan[name] != applied.get(name)]
-            needed |= {
-                name for name in changed if plan[name] == new.name and kept.get(name) in self.eligible_replica_names
-            }
-            applied, kept = plan, dict(plan)
-            for name in changed:
-                self._point_replica_at(name, self._cluster.node(plan[name]), new)
-            for name in sorted(changed, key=lambda name: len(cascades.list_upstream_chain(name, applied))):
-                if self.left_behind.keys().isdisjoint([name, *cascades.list_upstream_chain(name, plan)]):
-                    self._wait_following(name, self._cluster.node(plan[name]), new, deadline)
-                    if plan[name] != new.name and name in self.left_behind:
-                        del self.left_behind[name], kept[name]  # its upstream cannot serve it, but the new primary may
-        for name, upstream in former.items():
-            has_moved = applied.get(name) != upstream
-            if has_moved and name != new.name:
-                reason = (
-                    "commits need it as a synchronous standby" if name in needed else f"{upstream} cannot serve it now"
-                )
-                log.warning("%s now follows %s instead of %s: %s", name, new.name, upstream, reason)
-            if former_slots[name] and (has_moved or self._read_slot_name(name, new) not in (former_slots[name], "")):
-                self._drop_former_slot(upstream, former_slots[name])
+            moved_for_quorum |= {name for name in changed if plan[name] == new.name and kept.get(name) in healthy}
+            unserved = self._apply_plan(plan, changed, new, deadline)
+            applied = plan
+            kept = {name: upstream for name, upstream in plan.items() if name not in unserved}
+
+    def _apply_plan(self, plan: Mapping[str, str], changed: Sequence[str], new: Node, deadline: float) -> set[str]:
+        """Point the `changed` replicas at their upstreams in `plan`, and wait for them, the nearest to `new` first.
+
+        Return the cascaded replicas that their upstream cannot serve. They stay eligible, as `new` may serve them.
+        """
+        for name in changed:
+            self._point_replica_at(name, self._cluster.node(plan[name]), new)
+        unserved = set()
+        for name in sorted(changed, key=lambda name: len(cascades.list_upstream_chain(name, plan))):
+            chain = [name, *cascades.list_upstream_chain(name, plan)]
+            if any(link in self.left_behind for link in chain):
+                continue
+            self._wait_following(name, self._cluster.node(plan[name]), new, deadline)
+            is_cascaded = plan[name] != new.name
+            if is_cascaded and name in self.left_behind:
+                del self.left_behind[name]
+                unserved.add(name)
+        return unserved
 
     def _point_replica_at(self, name: str, upstream: Node, new: Node) -> None:
         with self._exclude_replica_on_error(name, new) as (node, session):
@@ -133,6 +160,10 @@ class FollowingReplicas:
         with self._exclude_replica_on_error(name, new) as (node, session):
             return cascades.read_upstream(self._cluster, node, session)[1]
         return ""
+
+    def _uses_other_slot(self, name: str, slot: str, new: Node) -> bool:
+        """Return whether a replica is known to have a primary_slot_name other than `slot`."""
+        return self._read_slot_name(name, new) not in (slot, "")
 
     def _has_slot(self, upstream: str, slot: str, new: Node) -> bool:
         if upstream in self.eligible_replica_names:

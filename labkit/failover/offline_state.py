@@ -128,58 +128,126 @@ def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -
     `nodes` names the cluster's nodes. `replicas_needed` is the number of standbys that a commit waits for under the
     server's last setting.
     """
-    history, has_start = SyncReplicationHistory(), False
-    # The keys are synchronous_standby_names and synchronous_commit. Each value is the number of standbys that a commit
-    # waits for, judging by the last change of that setting in the log.
-    standbys_by_setting: dict[str, int] = {}
-    logical_senders: set[str] = set()
+    parser = _SyncHistoryParser(nodes, replicas_needed)
     for prefix, message in server_log.parse_log_entries(log):
         if message.startswith(STARTUP_MESSAGE):
-            was_weaker = (
-                history.external_standbys or min(standbys_by_setting.values(), default=math.inf) < replicas_needed
-            )
-            weaker_until = (parse_timestamp(prefix) or math.inf) if was_weaker else history.weaker_until
-            started_at = parse_timestamp(prefix) or math.inf
-            external_until = {name: min(until, started_at) for name, until in history.external_until.items()}
-            history = SyncReplicationHistory(started_at, False, weaker_until, external_until=external_until)
-            has_start = True
-            standbys_by_setting, logical_senders = {}, set()
+            parser.record_server_start(prefix)
         elif message.startswith(_LOGICAL_DECODING_MESSAGE):
-            logical_senders.add(_find_process_id(prefix))
+            parser.record_logical_sender(prefix)
         elif announced := SYNC_STANDBY_LOG_LINE.match(message):
-            history.has_sync_standby = True
-            standby = announced[1].lower()  # standby names are case-insensitive
-            # A subscriber is outside the cluster even if it uses the name of a member.
-            if standby not in nodes or _find_process_id(prefix) in logical_senders:
-                history.external_standbys.add(standby)
-                history.external_until[standby] = math.inf
+            parser.record_sync_standby(prefix, announced[1])
         elif changed := _CHANGED.match(message):
-            name = changed[1].lower()
-            value = _DEFAULTS[name] if changed[3] else changed[2] or ""
-            # The log does not show a setting's value at startup. But if a standby has become synchronous,
-            # synchronous_standby_names must have required at least one.
-            at_start = name == _STANDBY_NAMES and history.has_sync_standby
-            if standbys_by_setting.get(name, at_start) < replicas_needed:
-                history.in_force_since, history.has_sync_standby = parse_timestamp(prefix) or math.inf, False
-                history.weaker_until = history.in_force_since
-            if name == _STANDBY_NAMES:
-                listed = {standby.lower() for standby in list_standby_names(value)}
-                for standby in history.external_standbys:
-                    # A value that continues on the next line is unknown, and may list any standby.
-                    is_listed = listed & {standby, "*"} or not (changed[3] or changed[2] is not None)
-                    unlisted_at = min(history.external_until[standby], parse_timestamp(prefix) or math.inf)
-                    history.external_until[standby] = math.inf if is_listed else unlisted_at
-            standbys_by_setting[name] = _count_required_standbys(name, value, replicas_needed)
-    history.lacks_change_time = history.weaker_until == math.inf
-    # The configuration files may require more standbys than the last value in the log, if the server never reloaded
-    # them. Commits then waited for too few replicas until the primary failed.
-    if min(standbys_by_setting.values(), default=math.inf) < replicas_needed:
-        history.weaker_until, history.lacks_change_time = math.inf, False
-    # A log that does not reach back to the server's start proves nothing: a standby outside the cluster may have become
-    # synchronous in the missing part.
-    if not has_start:
-        history.in_force_since = math.inf
-    return history
+            parser.record_setting_change(prefix, *_parse_setting_change(changed))
+    return parser.finish_history()
+
+
+class _SyncHistoryParser:
+    """The state of `parse_sync_history`, with a method for each kind of log entry. `prefix` is an entry's prefix."""
+
+    def __init__(self, nodes: Collection[str], replicas_needed: int) -> None:
+        self._nodes, self._replicas_needed = nodes, replicas_needed
+        self._history = SyncReplicationHistory()
+        self._has_start = False
+        self._standbys_by_setting: dict[str, int] = {}
+        """For synchronous_standby_names and synchronous_commit, the number of standbys that a commit waits for,
+        judging by the last change of that setting since the server's start."""
+        self._logical_senders: set[str] = set()
+        """The process IDs of the WAL senders that have started logical decoding."""
+
+    def record_server_start(self, prefix: str) -> None:
+        """Begin a new history. Of the earlier one, keep the times until which commits were less protected."""
+        earlier, started_at = self._history, _parse_time_or_infinity(prefix)
+        weaker_until = earlier.weaker_until
+        if earlier.external_standbys or self._waits_for_too_few_standbys():
+            weaker_until = started_at
+        external_until = {name: min(until, started_at) for name, until in earlier.external_until.items()}
+        self._history = SyncReplicationHistory(
+            in_force_since=started_at, weaker_until=weaker_until, external_until=external_until
+        )
+        self._has_start = True
+        self._standbys_by_setting = {}
+        self._logical_senders = set()
+
+    def record_logical_sender(self, prefix: str) -> None:
+        self._logical_senders.add(_find_process_id(prefix))
+
+    def record_sync_standby(self, prefix: str, application_name: str) -> None:
+        self._history.has_sync_standby = True
+        standby = application_name.lower()  # standby names are case-insensitive
+        # A subscriber is outside the cluster even if it uses the name of a member.
+        is_subscriber = _find_process_id(prefix) in self._logical_senders
+        if standby not in self._nodes or is_subscriber:
+            self._history.external_standbys.add(standby)
+            self._history.external_until[standby] = math.inf
+
+    def record_setting_change(self, prefix: str, name: str, value: str | None) -> None:
+        """Record a new value of synchronous_standby_names or synchronous_commit. None is an unknown value."""
+        if self._count_standbys_before_change(name) < self._replicas_needed:
+            changed_at = _parse_time_or_infinity(prefix)
+            self._history.in_force_since = changed_at
+            self._history.weaker_until = changed_at
+            self._history.has_sync_standby = False
+        if name == _STANDBY_NAMES:
+            self._update_external_standbys(prefix, value)
+        self._standbys_by_setting[name] = _count_required_standbys(name, value or "", self._replicas_needed)
+
+    def finish_history(self) -> SyncReplicationHistory:
+        """Return the history after the last log entry."""
+        history = self._history
+        history.lacks_change_time = history.weaker_until == math.inf
+        # The configuration files may require more standbys than the last value in the log, if the server never
+        # reloaded them. Commits then waited for too few replicas until the primary failed.
+        if self._waits_for_too_few_standbys():
+            history.weaker_until = math.inf
+            history.lacks_change_time = False
+        # A log that does not reach back to the server's start proves nothing: a standby outside the cluster may have
+        # become synchronous in the missing part.
+        if not self._has_start:
+            history.in_force_since = math.inf
+        return history
+
+    def _waits_for_too_few_standbys(self) -> bool:
+        return any(count < self._replicas_needed for count in self._standbys_by_setting.values())
+
+    def _count_standbys_before_change(self, name: str) -> int:
+        """Return how many standbys the setting `name` has certainly required until now."""
+        if name in self._standbys_by_setting:
+            return self._standbys_by_setting[name]
+        # The log does not show a setting's value at startup. But if a standby has become synchronous,
+        # synchronous_standby_names must have required at least one.
+        if name == _STANDBY_NAMES and self._history.has_sync_standby:
+            return 1
+        return 0
+
+    def _update_external_standbys(self, prefix: str, standby_names: str | None) -> None:
+        """Record until when each external standby could acknowledge commits, given a new synchronous_standby_names."""
+        external_until = self._history.external_until
+        for standby in self._history.external_standbys:
+            if _may_list_standby(standby_names, standby):
+                external_until[standby] = math.inf
+            else:
+                external_until[standby] = min(external_until[standby], _parse_time_or_infinity(prefix))
+
+
+def _parse_setting_change(changed: re.Match[str]) -> tuple[str, str | None]:
+    """Return the setting and its new value in a match of _CHANGED. The value is None if it has a line break."""
+    name, value, was_removed = changed[1].lower(), changed[2], changed[3]
+    if was_removed:
+        return name, _DEFAULTS[name]
+    return name, value
+
+
+def _may_list_standby(standby_names: str | None, standby: str) -> bool:
+    """Return whether a value of synchronous_standby_names matches `standby`. An unknown value may match any."""
+    if standby_names is None:
+        return True
+    listed = {name.lower() for name in list_standby_names(standby_names)}
+    return standby in listed or "*" in listed
+
+
+def _parse_time_or_infinity(prefix: str) -> float:
+    """Return the time in a log line's prefix. Without one, return infinity: the entry may follow any commit."""
+    return parse_timestamp(prefix) or math.inf
 
 
 def _find_process_id(prefix: str) -> str:

@@ -108,16 +108,23 @@ def summarize_outcome(
     `is_upper_bound` means that the loss may include commits that were waiting for a synchronous replica.
     `check_failure` is the error that kept `add_unplanned_loss` from checking the result, if any.
     """
-    lost = None if can_old_commit or (check_failure and not decision.loss) else decision.lost_commits
-    waiting = (decision.unconfirmed.commits or 0) if decision.unconfirmed else 0
-    is_upper_bound = bool(lost and decision.loss and (is_upper_bound or decision.loss.is_upper_bound))
-    message, warnings = "", [decision.describe_unproven_quorum()] if decision.unproven else []
+    lost = _count_lost_commits(decision, can_old_commit=can_old_commit, has_check_failed=bool(check_failure))
+    waiting = 0
+    if decision.unconfirmed:
+        waiting = decision.unconfirmed.commits or 0
+    if not lost or not decision.loss:
+        is_upper_bound = False
+    elif decision.loss.is_upper_bound:
+        is_upper_bound = True
+
     if can_old_commit:
-        so_far = f" (so far {decision.loss})" if decision.loss else ""
-        message = f"{old} is not fenced and can still commit, so {new} may lack an unknown number of commits{so_far}"
-    elif lost != 0:
-        verb = "may have lost" if lost is None else "lost at most" if is_upper_bound else "has lost"
-        message = f"the failover to {new} {verb} {format_commit_count(lost)}"
+        message = _describe_unfenced_primary(old, new, decision.loss)
+    else:
+        message = _describe_lost_commits(new, lost, is_upper_bound=is_upper_bound)
+
+    warnings = []
+    if decision.unproven:
+        warnings.append(decision.describe_unproven_quorum())
     if is_upper_bound:
         warnings.append(
             "the count includes any commits that were still waiting for a replica, which no client saw acknowledged; "
@@ -131,8 +138,37 @@ def summarize_outcome(
             "unless they had lowered synchronous_commit or cancelled the wait, "
             "and an audit shows whether acknowledged rows are lost"
         )
-    unreplicated = lost + waiting if lost is not None and is_wal_end_known else None
+
+    unreplicated = None
+    if lost is not None and is_wal_end_known:
+        unreplicated = lost + waiting
     return FailoverOutcome(lost, unreplicated, message, warnings, is_upper_bound)
+
+
+def _count_lost_commits(decision: PromotionDecision, *, can_old_commit: bool, has_check_failed: bool) -> int | None:
+    """Return the number of commits that the failover lost; None if it is unknown."""
+    if can_old_commit:
+        return None
+    if has_check_failed and not decision.loss:  # never report "0 lost" without the check against the new timeline
+        return None
+    return decision.lost_commits
+
+
+def _describe_unfenced_primary(old: str, new: str, loss: UnreplicatedWal | None) -> str:
+    message = f"{old} is not fenced and can still commit, so {new} may lack an unknown number of commits"
+    if loss:
+        return f"{message} (so far {loss})"
+    return message
+
+
+def _describe_lost_commits(new: str, lost: int | None, *, is_upper_bound: bool) -> str:
+    if lost == 0:
+        return ""
+    if lost is None:
+        return f"the failover to {new} may have lost {format_commit_count(None)}"
+    if is_upper_bound:
+        return f"the failover to {new} lost at most {format_commit_count(lost)}"
+    return f"the failover to {new} has lost {format_commit_count(lost)}"
 
 
 def mark_loss_as_uncountable(outcome: FailoverOutcome, old: str, new: str) -> FailoverOutcome:

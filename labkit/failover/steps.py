@@ -238,36 +238,33 @@ class FailoverSteps:
             if not self.policy.fences:
                 details["unfenced"] = [f"{self.old.name} is not fenced, as requested"]
                 return
-            unresponsive = [self.cluster.node(s.name) for s in self._survivors if not s.answers]
-            promoting = self._progress.promoting
-            reasons = {
-                node: reason
-                for node in unresponsive
-                if (reason := fencing.explain_possible_primary(node, promote_requested=node.name == promoting))
-            }
+            reasons = self._find_other_possible_primaries()
             suspects = list(reasons)
-            replicas = [node for node in suspects if offline_state.has_standby_signal(node)]
-            if self._progress.fenced and self.cluster.roles()[self.old.name] == "replica":
+            with_standby_signal = [node for node in suspects if offline_state.has_standby_signal(node)]
+            if self._has_old_primary_restarted_as_replica():
                 details["replica"] = self.old.name
             else:
                 suspects = [self.old, *suspects]
             self._apply_to_nodes_or_refuse(suspects, old_primary.check_unresponsive)
+
             # Record the diverged nodes first: after fencing, their files no longer show that they were primaries.
             divergence.record_diverged_nodes(self.cluster, self._old_primary.diverged)
             # Remember which nodes get a new standby.signal, so that an aborted failover removes only those files.
-            without_standby_signal = [node for node in suspects if node not in replicas]
-            details["unfenced"] = unfenced = [
-                problem for node in without_standby_signal if (problem := self._write_standby_signal(node))
-            ]
-            if unfenced and not self.policy.accept_data_loss:
-                self._undo_and_refuse(
-                    [FailoverSafetyRule.FENCING.format_refusal(problem) for problem in unfenced], overridable=True
-                )
+            problems = self._write_standby_signals([node for node in suspects if node not in with_standby_signal])
+            details["unfenced"] = problems
+            if problems and not self.policy.accept_data_loss:
+                refusals = [FailoverSafetyRule.FENCING.format_refusal(problem) for problem in problems]
+                self._undo_and_refuse(refusals, overridable=True)
+
             killed_any = any(self._apply_to_nodes_or_refuse(suspects, fencing.kill_server))
             for node, reason in reasons.items():
                 notices.log.warning("%s is fenced too, as it could become a second primary: %s", node.name, reason)
-            self._apply_to_nodes_or_refuse(replicas, fencing.cancel_promotion)
-            if self._promoted is None and (killed_any or self._old_primary.has_restarted()):
+            self._apply_to_nodes_or_refuse(with_standby_signal, fencing.cancel_promotion)
+
+            if self._promoted is not None:
+                return
+            may_have_new_wal = killed_any or self._old_primary.has_restarted()
+            if may_have_new_wal:
                 details |= _describe_loss(self._recheck_decision())
 
     def promote(self) -> Node:
@@ -651,6 +648,27 @@ class FailoverSteps:
         if not self._progress.fenced:
             progress_journal.remove_failover_progress(self.cluster)
         raise Refused(reasons, self.decision, overridable=overridable, remedies=remedies)
+
+    def _find_other_possible_primaries(self) -> dict[Node, str]:
+        """Map each unresponsive survivor that may be or become a primary to the reason."""
+        reasons = {}
+        for survivor in self._survivors:
+            if survivor.answers:
+                continue
+            node = self.cluster.node(survivor.name)
+            reason = fencing.explain_possible_primary(node, promote_requested=node.name == self._progress.promoting)
+            if reason:
+                reasons[node] = reason
+        return reasons
+
+    def _has_old_primary_restarted_as_replica(self) -> bool:
+        """Return whether an interrupted failover has fenced the old primary, which now runs in recovery."""
+        return self._progress.fenced and self.cluster.roles()[self.old.name] == "replica"
+
+    def _write_standby_signals(self, nodes: Sequence[Node]) -> list[str]:
+        """Create standby.signal on each node. Return an error message for each node on which that fails."""
+        problems = [self._write_standby_signal(node) for node in nodes]
+        return [problem for problem in problems if problem]
 
     def _write_standby_signal(self, node: Node) -> str:
         """Create standby.signal on a node, and record that. Return an error message, or "" on success."""
