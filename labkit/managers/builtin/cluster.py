@@ -50,6 +50,10 @@ class BuiltinCluster(ManagedCluster):
         """Start the watcher unless it is already running. Raises ClusterError."""
         self.watcher.folder.mkdir(exist_ok=True)
         (self.watcher.folder / STATUS_FILE).unlink(missing_ok=True)
+        self.start_dcs()
+
+    def start_dcs(self) -> None:
+        """Start the watcher with a new command line, because that of an earlier release may name a moved module."""
         inherited = {
             name: os.environ[name] for name in ("LABKIT_PG_USER", paths.CLUSTERS_VARIABLE) if name in os.environ
         }
@@ -124,7 +128,7 @@ class BuiltinCluster(ManagedCluster):
                 self.unmanaged_cluster, old, to, max(1.0, deadline - time.monotonic()), self._log_step
             ).name
         finally:
-            self.watcher.relaunch()
+            self.start_dcs()
 
     def _log_step(self, kind: str, **details: object) -> None:
         if line := watcher_log.format_step(time.time(), kind, details):

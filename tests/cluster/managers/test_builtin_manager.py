@@ -1,5 +1,6 @@
 """The built-in failover as a manager: automatic recovery, partitioned nodes, and its limits."""
 
+import json
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -237,6 +238,19 @@ def test_agent_faults_pause_or_kill_the_agent_but_not_its_server(
         wait_until(lambda: status() == "sleeping", 20, "the agent to go on")
     assert query_role_or_none(node) == "primary", "the server kept running"
     agent.kill()
+
+
+@pytest.mark.parametrize("restart", ["start_dcs", "switchover"])
+def test_watcher_of_an_earlier_release_restarts_with_the_current_module(cluster, restart):
+    file = cluster.watcher.launch_record_file
+    record = json.loads(file.read_text(encoding="utf-8"))
+    record["command"][-2] = "labkit.ha.managers.builtin"
+    file.write_text(json.dumps(record), encoding="utf-8")
+    if restart == "start_dcs":
+        cluster.watcher.kill()
+    getattr(cluster, restart)()
+    wait_for_checks(cluster, 2)
+    assert "labkit.managers.builtin" in cluster.watcher.process().cmdline()
 
 
 def test_node_whose_port_is_taken_moves_to_a_free_port(cluster: ManagedCluster) -> None:
