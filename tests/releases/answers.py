@@ -1,7 +1,5 @@
 """The interface of command lines: their exit codes, and the keys of their machine-readable output."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

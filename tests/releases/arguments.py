@@ -1,7 +1,5 @@
 """Function signatures in the notation of offered.json: `name, replicas=, *, provider=`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from itertools import zip_longest

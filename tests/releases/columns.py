@@ -1,7 +1,5 @@
 """The columns of the tables returned by every documented function that takes only a run."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

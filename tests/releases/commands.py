@@ -1,7 +1,5 @@
 """The command-line interface: every command with its options and arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import click

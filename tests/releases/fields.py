@@ -1,7 +1,5 @@
 """Persistent formats: the parameters of experiments, and the fields that runs and clusters store."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Iterator, Mapping

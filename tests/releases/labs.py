@@ -1,7 +1,5 @@
 """Helpers to test the saved labs that `generate.saved_labs` finds, and to save those of a new release."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterable

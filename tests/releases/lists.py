@@ -1,7 +1,5 @@
 """The public interface of the last release (offered.json): how it is listed, and how removals are detected."""
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping

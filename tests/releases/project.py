@@ -1,7 +1,5 @@
 """The interface of the checkout: notebooks, parameter files, make targets, variables, containers and extras."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

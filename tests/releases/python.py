@@ -1,7 +1,5 @@
 """The Python interface: function signatures, class members, and the names that notebooks import."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import functools

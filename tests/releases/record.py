@@ -4,8 +4,6 @@ Both steps run the code of the release's commit, in a temporary checkout and vir
 keeps only its stored data.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Checks that the public DataFrames can be written as Parquet and CSV."""
 
-from __future__ import annotations
-
 import contextlib
 import warnings
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """The interface of the HTTP service: routes, parameters, responses and Prometheus metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The README, manual and notebooks of a release: their text, and the labkit names that their code uses."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import functools

@@ -1,5 +1,6 @@
 """Data stored by earlier releases still works: their runs are readable, and their clusters start intact."""
 
+import json
 import shutil
 import tarfile
 from collections.abc import Callable, Iterator, Mapping
@@ -9,6 +10,7 @@ import pytest
 from fixtures.clusters import data_in, folder_for_servers, in_memory
 from fixtures.command_line import invoke
 from matplotlib.figure import Figure
+from pyarrow import parquet
 from releases import fields, lists, storing
 
 import labkit
@@ -24,7 +26,8 @@ FIGURES: Mapping[str, Callable[[Run], Figure]] = {
         findings.compute_acknowledged_write_rate(run), findings.load_step_times(run)
     ),
 }
-RUNS = [run for release in RELEASES for run in sorted(release.glob("runs/*/*"))]
+LOAD_TESTS = sorted(lists.FOLDER.glob("*/runs/load-test/*"))
+RUNS = [run for release in RELEASES for run in sorted(release.glob("runs/*/*")) if run not in LOAD_TESTS]
 
 
 @pytest.mark.parametrize("path", RUNS, ids=lambda path: f"{path.parents[2].name}-{path.parent.name}")
@@ -38,6 +41,24 @@ def test_run_stored_by_an_earlier_release_is_readable(path: Path, tmp_path: Path
     assert FIGURES[run.experiment](run).axes
     if run.has_table("writes"):
         assert invoke("audit", str(run.path)).exit_code == 0
+
+
+@pytest.mark.parametrize("path", LOAD_TESTS, ids=lambda path: f"{path.parents[2].name}-{path.name}")
+def test_load_test_stored_by_an_earlier_release_keeps_its_requests_and_audit(path, tmp_path):
+    run = labkit.open_run(str(shutil.copytree(path, tmp_path / path.parent.name / path.name)))
+    stored_requests = sum(parquet.read_metadata(part).num_rows for part in path.glob("ops/*.parquet"))
+    assert len(run.table("ops")) == stored_requests > 0
+    assert run.plot(["throughput", "latency", "cpu"]).axes
+    assert run.answer.short
+    assert "<svg" in run.report().read_text(encoding="utf-8")
+    if run.parameters["workload"] == "insert":
+        (stored,) = (json.loads(file.read_text(encoding="utf-8")) for file in path.glob("audits/*.json"))
+        (audit,) = run.audits().itertuples()
+        assert audit.acknowledged == stored["acknowledged"] > 0
+        assert len(labkit.frames.faults(run))
+    else:
+        assert set(labkit.frames.rounds(run)["arm"]) == {"primary", "replicas"}
+        assert set(labkit.frames.interleaved(run)["arm"]) == {"primary", "replicas"}
 
 
 def unpack(release: Path, clusters: Path) -> None:
