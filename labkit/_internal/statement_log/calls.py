@@ -57,50 +57,103 @@ def assemble_logged_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> I
     Yield a call when its session logs the next statement or the log ends. Count the entries by kind in `tally`.
     """
     sessions: OrderedDict[str, _SessionParseState] = OrderedDict()
-    awaiting_duration = 0  # the number of statements without a session ID whose duration has not been logged yet
+    assembler = _CallAssembler(tally)
     for entry in entries:
-        session = sessions.setdefault(entry.session, _SessionParseState())
+        session = sessions.get(entry.session)
+        if session is None:
+            session = sessions[entry.session] = _SessionParseState()
         sessions.move_to_end(entry.session)
-        if len(sessions) > _MAX_SESSIONS and (oldest := sessions.popitem(last=False)[1].call):
-            yield oldest
-        call, awaits_detail, session.awaits_detail = session.call, session.awaits_detail, False
+        if len(sessions) > _MAX_SESSIONS:
+            _, longest_idle = sessions.popitem(last=False)
+            if longest_idle.call:
+                yield longest_idle.call
+        previous_call = session.call
+        assembler.add_entry(session, entry)
+        if previous_call and session.call is not previous_call:
+            yield previous_call
+    yield from (session.call for session in sessions.values() if session.call)
+
+
+@dataclass
+class _CallAssembler:
+    """Applies each log entry to the latest call of its session, and counts the entries by kind in `tally`."""
+
+    tally: Counter[str]
+    sessionless_pending: int = 0
+    """The number of statements without a session ID whose duration has not been logged yet."""
+
+    def add_entry(self, session: _SessionParseState, entry: LogEntry) -> None:
+        follows_statement, session.awaits_detail = session.awaits_detail, False
         if entry.severity in _FIELDS:
-            if call and awaits_detail and entry.severity == "DETAIL":
-                call.detail, call.is_complete = entry.message, call.is_complete and entry.is_complete
-            continue
+            if follows_statement and entry.severity == "DETAIL":
+                self._add_parameters(session, entry)
+            return
         match = _MESSAGE.match(entry.message) if entry.severity == "LOG" and entry.message else None
         if not match:
-            tally[AUDIT if entry.message.startswith("AUDIT: ") else OTHER] += 1
-            if entry.severity in ("ERROR", "FATAL"):  # a statement that fails logs no duration
-                session.awaits_duration, awaiting_duration = False, max(0, awaiting_duration - (not entry.session))
-            elif entry.session and (connected := _CONNECTED.match(entry.message)):
-                session.database = connected[1]
-            continue
-        kind, sql, time_ms = match["kind"], entry.message[match.end() :], float(match["ms"] or 0)
-        if kind in ("statement", "execute"):
-            tally[STATEMENTS] += 1
-            if call:
-                yield call
-            database, is_timed = entry.database or session.database, bool(match["ms"])
-            is_named = kind == "execute" and not match["name"].startswith(" <unnamed>")
-            session.call = LoggedCall(sql, entry.detail, database, time_ms, is_timed, entry.is_complete, is_named)
-            session.awaits_detail = True
-            session.awaits_duration = not is_timed and bool(entry.session or not awaiting_duration)
-            awaiting_duration += not is_timed and not entry.session
-        elif kind:
-            continues = kind == "execute fetch from" and call and call.sql == sql
-            tally[DURATIONS if continues and match["ms"] else _PROTOCOL_STEPS] += 1
-            if call and continues:
-                call.time_ms += time_ms
-                session.awaits_duration = bool(entry.session) and not match["ms"]
+            self._add_other_message(session, entry)
+        elif match["kind"] in ("statement", "execute"):
+            self._start_call(session, entry, match)
+        elif match["kind"]:
+            self._add_protocol_step(session, entry, match)
         else:
-            # Only the first duration after a statement belongs to it. log_duration also logs durations for the next
-            # statement's parse and bind steps.
-            tally[DURATIONS if call and session.awaits_duration else UNMATCHED_DURATIONS] += 1
-            if call and session.awaits_duration:
-                call.time_ms += time_ms
-            session.awaits_duration, awaiting_duration = False, max(0, awaiting_duration - (not entry.session))
-    yield from (session.call for session in sessions.values() if session.call)
+            self._add_duration(session, entry, match)
+
+    def _add_parameters(self, session: _SessionParseState, entry: LogEntry) -> None:
+        if session.call:
+            session.call.detail = entry.message
+            session.call.is_complete = session.call.is_complete and entry.is_complete
+
+    def _add_other_message(self, session: _SessionParseState, entry: LogEntry) -> None:
+        self.tally[AUDIT if entry.message.startswith("AUDIT: ") else OTHER] += 1
+        if entry.severity in ("ERROR", "FATAL"):  # a statement that fails logs no duration
+            self._stop_awaiting_duration(session, entry)
+        elif entry.session and (connected := _CONNECTED.match(entry.message)):
+            session.database = connected[1]
+
+    def _start_call(self, session: _SessionParseState, entry: LogEntry, match: re.Match[str]) -> None:
+        self.tally[STATEMENTS] += 1
+        sql, database = entry.message[match.end() :], entry.database or session.database
+        time_ms, is_timed = float(match["ms"] or 0), bool(match["ms"])
+        is_named = match["kind"] == "execute" and not match["name"].startswith(" <unnamed>")
+        session.call = LoggedCall(sql, entry.detail, database, time_ms, is_timed, entry.is_complete, is_named)
+        session.awaits_detail = True
+        if is_timed:
+            session.awaits_duration = False
+        elif entry.session:
+            session.awaits_duration = True
+        else:
+            # Without session IDs, the next duration belongs to this statement only if no other one is running.
+            session.awaits_duration = self.sessionless_pending == 0
+            self.sessionless_pending += 1
+
+    def _add_protocol_step(self, session: _SessionParseState, entry: LogEntry, match: re.Match[str]) -> None:
+        """Count a parse, bind or fetch step. A fetch of more rows of the session's call adds to that call's time."""
+        call = session.call
+        is_fetch = match["kind"] == "execute fetch from"
+        if not (is_fetch and call and call.sql == entry.message[match.end() :]):
+            self.tally[_PROTOCOL_STEPS] += 1
+        elif match["ms"]:
+            self.tally[DURATIONS] += 1
+            call.time_ms += float(match["ms"])
+            session.awaits_duration = False
+        else:
+            self.tally[_PROTOCOL_STEPS] += 1
+            session.awaits_duration = bool(entry.session)
+
+    def _add_duration(self, session: _SessionParseState, entry: LogEntry, match: re.Match[str]) -> None:
+        # Only the first duration after a statement belongs to it. log_duration also logs durations for the next
+        # statement's parse and bind steps.
+        if session.call and session.awaits_duration:
+            self.tally[DURATIONS] += 1
+            session.call.time_ms += float(match["ms"] or 0)
+        else:
+            self.tally[UNMATCHED_DURATIONS] += 1
+        self._stop_awaiting_duration(session, entry)
+
+    def _stop_awaiting_duration(self, session: _SessionParseState, entry: LogEntry) -> None:
+        session.awaits_duration = False
+        if not entry.session and self.sessionless_pending:
+            self.sessionless_pending -= 1
 
 
 def parse_parameters(detail: str) -> dict[str, str]:
