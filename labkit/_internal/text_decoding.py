@@ -3,44 +3,46 @@
 import codecs
 import contextlib
 import io
-import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
+from labkit._internal.number_formatting import MIB
 from labkit.errors import BadInput
 
 _ZIP_SIGNATURE = b"PK\x03\x04"
-# <?xml version="1.0" encoding="ISO-8859-2"?>
-_XML_ENCODING = re.compile(rb"""\s*<\?xml[^>]*encoding=["'](?!utf-?(?:8|16))([\w.-]+)""", re.IGNORECASE)
-_WORD = re.compile(rb"[@-\xff]{2,}")  # Größe. A lone symbol, such as €, is a letter in other encodings.
-_CHUNK_CHARS = 1 << 20
-_LEGACY_ENCODINGS = ("cp1250", "cp1251", "cp1252", "cp1253", "cp866", "koi8_r", "cp932", "cp949", "gb18030", "big5")
-"""The candidates for a guess. A log has few words, and these often fit a rare encoding just as well."""
+_HEAD_BYTES = 2 * MIB
+"""The first megabyte, and room for the rest of its last line."""
+_CHUNK_BYTES = 1 << 18
+_CANDIDATE_ENCODINGS = (
+    *("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"),
+    *("cp1250", "cp1251", "cp1252", "cp1253", "cp1254", "cp1255", "cp1256", "cp1257", "cp866", "cp874"),
+    *("iso8859-2", "koi8_r", "cp932", "euc_jp", "cp949", "gb18030", "big5"),
+)
+"""The encodings that chardet may choose. A log has few words, and these often fit a rare encoding just as well."""
 
 
 @contextlib.contextmanager
 def open_text(file: Path, encoding: str = "", *, verbatim: bool = False) -> Iterator[TextFile]:
     """Open a file or pipe, plain or compressed with gzip, bzip2, xz or zstd. Opening and reading both raise BadInput.
 
-    The encoding comes from the first of these that is present: a byte order mark, the argument `encoding`, an XML
-    declaration. If there is none, lines that are not valid UTF-8 are read in a legacy encoding, which is guessed once
-    for the whole file. A byte that does not fit the guess either appears as an escape, such as `\\x81`. Line breaks
-    become `\\n`. With `verbatim`, carriage returns are kept, and invalid bytes appear as surrogates in any encoding.
+    Unless `encoding` is given, chardet detects it in the first megabyte. Line breaks become `\\n`, and a line that
+    cannot be decoded is refused. `verbatim` is for a caller that decodes each line itself: carriage returns are kept,
+    and a file in a legacy encoding is read as UTF-8, with a surrogate for each invalid byte.
     """
     from xopen import xopen  # Most commands read no log.
 
     check_encoding(encoding)
     with contextlib.ExitStack() as stack:
-        with _report_read_errors(file, encoding):
+        with _report_read_errors(file):
             descriptor = stack.enter_context(file.open("rb")).fileno()
             # Hide the name from xopen, which would trust a wrong extension over the content.
             unnamed = stack.enter_context(open(descriptor, "rb", closefd=False))
-            binary: Any = stack.enter_context(xopen(unnamed, "rb", threads=0))
-            head = binary.peek(200)[:200]
+            binary = stack.enter_context(xopen(unnamed, "rb", threads=0))
+            head = binary.read(_HEAD_BYTES)
         if head.startswith(_ZIP_SIGNATURE):
             raise BadInput(f"{file} is a zip archive or a workbook; pass a text file, plain or compressed with gzip")
-        yield TextFile(file, binary, _choose_encoding(head, encoding), verbatim)
+        yield TextFile(file, head, binary, encoding, verbatim)
 
 
 def check_encoding(encoding: str) -> None:
@@ -59,88 +61,85 @@ def read_byte_order_mark(head: bytes) -> str:
 
 
 def _choose_encoding(head: bytes, given: str) -> str:
-    """Return the encoding that the first bytes or the user specify, or "" if neither does."""
-    if marked := read_byte_order_mark(head):
-        return marked
-    if head[:4].count(0) == 2:
-        return "utf-16-le" if head[0] else "utf-16-be"
-    if not given and (declared := _XML_ENCODING.match(head)):
-        with contextlib.suppress(BadInput):
-            check_encoding(declared[1].decode())
-            return declared[1].decode()
-    if given and head.startswith(codecs.BOM_UTF8):
+    """Return the encoding of a file that begins with `head`."""
+    if not given:
+        return _detect_encoding(head)
+    # One encoding is given for all files of a command, but PowerShell or an editor may have converted some of them.
+    if head.startswith(codecs.BOM_UTF8):
         return "utf-8"
-    return given
+    return read_byte_order_mark(head) or given
+
+
+def _detect_encoding(head: bytes) -> str:
+    import chardet  # Most commands read no log.
+
+    detected = chardet.detect(
+        head,
+        max_bytes=head.find(b"\n", MIB) + 1 or _HEAD_BYTES,  # whole lines: half a character is no evidence of UTF-8
+        include_encodings=_CANDIDATE_ENCODINGS,
+        prefer_superset=False,
+        compat_names=False,
+    )["encoding"]
+    if detected == "ascii":
+        return "utf-8"
+    if detected is None:  # A binary file. Latin-1 accepts every byte, so the caller can report what the file is.
+        return "latin-1"
+    return detected
+
+
+def _is_unicode(encoding: str) -> bool:
+    return codecs.lookup(encoding).name.startswith("utf-")
 
 
 @contextlib.contextmanager
-def _report_read_errors(file: Path, encoding: str) -> Iterator[None]:
+def _report_read_errors(file: Path) -> Iterator[None]:
     try:
         yield
-    except UnicodeError as error:
-        raise BadInput(f"{file} is not written in {encoding}; specify its encoding with --encoding") from error
     except Exception as error:  # xopen's decompressors differ by platform, and their errors share no other base class.
         raise BadInput(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from error
-
-
-def _guess_encoding(lines: list[bytes]) -> str:
-    """Guess the encoding from only the non-ASCII words, because a log's ASCII text would dominate the statistics."""
-    import chardet  # This import is slow, and few files need it.
-
-    words = dict.fromkeys(word for line in lines for word in _WORD.findall(line) if not word.isascii())
-    if not words:
-        return "cp1252"
-    sample = b" ".join(words) + b"\n"
-    return chardet.detect(sample, include_encodings=_LEGACY_ENCODINGS, compat_names=False)["encoding"] or "cp1252"
 
 
 class TextFile(io.RawIOBase):
     """An open file, read as UTF-8 bytes, or as text from `stream`. It reads its source once, so that may be a pipe.
 
-    `guessed_encoding` is set as soon as a line is read that is not UTF-8.
+    `guessed_encoding` is the legacy encoding that chardet detected, or "" if it detected Unicode or was not called.
     """
 
-    def __init__(self, file: Path, binary: io.BufferedReader, encoding: str, verbatim: bool) -> None:
-        self._file, self._encoding, self._ready = file, encoding, io.BytesIO()
-        self._verbatim = verbatim
-        errors = "strict" if encoding and not verbatim else "surrogateescape"
-        self._source = io.TextIOWrapper(binary, encoding or "utf-8", errors, newline="" if verbatim else None)
+    def __init__(self, file: Path, head: bytes, rest: BinaryIO, given_encoding: str, verbatim: bool) -> None:
+        encoding = _choose_encoding(head, given_encoding)
+        self.guessed_encoding = "" if given_encoding or _is_unicode(encoding) else encoding
+        self._encoding = "utf-8" if verbatim and not _is_unicode(encoding) else encoding
+        self._file, self._head, self._rest, self._verbatim = file, io.BytesIO(head), rest, verbatim
+        self._decoder = codecs.getincrementaldecoder(self._encoding)("surrogateescape")
+        self._newline_decoder = io.IncrementalNewlineDecoder(self._decoder, translate=not verbatim)
+        self._converted = io.BytesIO()
+        self._converted_lines = 0
+        self._is_at_end = False
         self.stream = io.TextIOWrapper(io.BufferedReader(self), "utf-8-sig", "surrogateescape", newline="\n")
-        self.guessed_encoding = ""
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
-        if size := self._ready.readinto(buffer):
-            return size
-        with _report_read_errors(self._file, self._encoding):
-            text = self._source.read(_CHUNK_CHARS) + self._source.readline(_CHUNK_CHARS)
+        while not (size := self._converted.readinto(buffer)) and not self._is_at_end:
+            self._converted = io.BytesIO(self._convert_next_chunk())
+        return size
+
+    def _convert_next_chunk(self) -> bytes:
+        """Return the next part of the file as UTF-8. Raises BadInput."""
+        with _report_read_errors(self._file):
+            chunk = self._head.read(_CHUNK_BYTES) or self._rest.read(_CHUNK_BYTES)
+        if not chunk:
+            self._is_at_end = True
+            self._decoder.errors = "replace"  # The file may be cut within a character. Its reader skips a cut line.
+        advice = "specify its encoding with --encoding"
         try:
-            content = text.encode()
-        except UnicodeEncodeError:
-            content = self._convert_to_utf8(text)
-            if not self._verbatim:
-                content = content.decode(errors="backslashreplace").encode()
-        self._ready = io.BytesIO(content)
-        return self._ready.readinto(buffer)
-
-    def _convert_to_utf8(self, text: str) -> bytes:
-        """Encode text in which surrogates stand for invalid bytes. Read lines that have any in the guessed encoding."""
-        with _report_read_errors(self._file, self._encoding):
-            content = text.encode(errors="surrogateescape")
-        if self._encoding:
-            return content
-        lines = content.splitlines(keepends=True)
-        legacy = [line for line in lines if not _is_utf8(line)]
-        encoding = self.guessed_encoding = self.guessed_encoding or _guess_encoding(legacy)
-        converted = {line: line.decode(encoding, "surrogateescape").encode(errors="surrogateescape") for line in legacy}
-        return b"".join(converted.get(line, line) for line in lines)
-
-
-def _is_utf8(content: bytes) -> bool:
-    try:
-        content.decode()
-    except UnicodeDecodeError:
-        return False
-    return True
+            text = self._newline_decoder.decode(chunk, final=self._is_at_end)
+            content = text.encode(errors="surrogateescape" if self._verbatim else "strict")
+        except UnicodeEncodeError as error:  # at the surrogate that represents the first invalid byte
+            line = self._converted_lines + error.object.count("\n", 0, error.start) + 1
+            raise BadInput(f"{self._file}, line {line}: the file is not in {self._encoding}; {advice}") from error
+        except UnicodeError as error:  # Surrogates cannot represent every invalid byte of UTF-16.
+            raise BadInput(f"{self._file} is not in {self._encoding}; {advice}") from error
+        self._converted_lines += content.count(b"\n")
+        return content

@@ -61,10 +61,11 @@ class LogReader:
         """Add the statement calls in a log file to `statements`, and return their number. Raises BadInput."""
         before = self.entry_counts[STATEMENTS]
         try:
-            with text_decoding.open_text(file, "utf-8" if self.encoding else "", verbatim=True) as text:
+            with text_decoding.open_text(file, self.encoding, verbatim=True) as text:
+                encoding = self.encoding or text.guessed_encoding or "utf-8"
                 entries = parse_entries(_read_lines(file, text.stream), self.entry_counts)
                 for call in assemble_logged_calls(entries, self.entry_counts):
-                    self._count_call(call)
+                    self._count_call(call, encoding)
         except sqlite3.Error as error:
             raise BadInput(f"{file} cannot be sorted in a temporary file: {error}; set TMPDIR") from error
         if text.guessed_encoding:
@@ -102,7 +103,7 @@ class LogReader:
             f"{summarize_entry_counts(+self.entry_counts)}"
         )
 
-    def _count_call(self, call: LoggedCall) -> None:
+    def _count_call(self, call: LoggedCall, encoding: str) -> None:
         database = call.database
         self.untimed_calls += not (call.is_timed or call.time_ms)
         # Track the shortest logged duration to estimate log_min_duration_statement: faster statements are not logged.
@@ -110,21 +111,22 @@ class LogReader:
         if call.is_timed:
             self.fastest_ms = min(self.fastest_ms, call.time_ms)
         with contextlib.suppress(UnicodeError, LookupError):
-            database = self._decode_entry_text(database)
+            database = _decode_entry_text(database, encoding)
         if not call.is_complete:  # do not replay a truncated statement: a DELETE may have lost its WHERE clause
             return self.statements.add_unusable_calls(_TRUNCATED, 1, call.time_ms, database)
         try:
-            sql, detail = self._decode_entry_text(call.sql), self._decode_entry_text(call.detail)
+            sql, detail = _decode_entry_text(call.sql, encoding), _decode_entry_text(call.detail, encoding)
         except UnicodeError, LookupError:
-            reason = f"not in {self.encoding or 'UTF-8'}; specify the encoding of the log, as in --encoding latin1"
+            reason = f"not in {encoding}; specify the encoding of the log, as in --encoding latin1"
             return self.statements.add_unusable_calls(reason, 1, call.time_ms, database)
         return self.statements.add_logged_query(sql, parse_parameters(detail), call.time_ms, database)
 
-    def _decode_entry_text(self, text: str) -> str:
-        """Decode one entry's non-UTF-8 bytes. Each database logs in its own encoding, so a log may mix several."""
-        if text.isascii() or not INVALID_UTF8.search(text):
-            return text
-        return text.encode(errors="surrogateescape").decode(self.encoding or "utf-8")
+
+def _decode_entry_text(text: str, encoding: str) -> str:
+    """Decode an entry in `encoding` unless it is UTF-8. Databases with different encodings write to the same log."""
+    if text.isascii() or not INVALID_UTF8.search(text):
+        return text
+    return text.encode(errors="surrogateescape").decode(encoding)
 
 
 def summarize_entry_counts(tally: Mapping[str, int]) -> str:

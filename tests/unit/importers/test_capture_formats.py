@@ -222,6 +222,22 @@ def test_a_guessed_encoding_is_reported() -> None:
     assert "Поиск" in Path("captured/01_select_t.sql").read_text(encoding="utf-8")
 
 
+def test_utf8_entries_keep_their_values_beside_an_entry_in_another_encoding() -> None:
+    valid = "LOG:  statement: SELECT * FROM t WHERE a = 'Київ'\n".encode()
+    Path("log").write_bytes(valid * 3 + "LOG:  statement: SELECT * FROM u WHERE a = 'café'\n".encode("latin1"))
+    assert "was guessed" in invoke("capture", "log").output
+    assert "Київ" in Path("captured/01_select_t.sql").read_text(encoding="utf-8")
+
+
+def test_only_the_entry_that_cannot_be_decoded_is_left_out() -> None:
+    valid = "LOG:  statement: SELECT * FROM t WHERE a = 'Київ'\n".encode()
+    padding = b"LOG:  checkpoint starting: time\n" * 40_000  # more than the megabyte that the encoding is detected in
+    Path("log").write_bytes(valid + padding + b"LOG:  statement: SELECT * FROM u WHERE a = 'caf\xe9'\n" + valid)
+    found = json.loads(invoke("capture", "log", "--json").stdout)
+    assert [script["calls"] for script in found["scripts"]] == [2]
+    assert [(each["calls"], "--encoding" in each["why"]) for each in found["left_out"]] == [(1, True)]
+
+
 def test_markup_of_a_copied_log_is_removed_but_values_are_kept() -> None:
     Path("log").write_text(
         "\x1b[36m[1] LOG:\x1b[0m\xa0 statement:\xa0SELECT * FROM t WHERE a = 'x'\n"

@@ -53,7 +53,13 @@ OUTPUTS = [
     ("vegeta", "Requests      [total, rate, throughput]  200, 50.25, 45.00\n"),
     ("vegeta", '{"latencies":{"total":50,"mean":25},"requests":2}\n'),
     ("vegeta", "1800000000500000000,200,25000000,0,2,,b2s=,,0\n"),
-    ("vegeta", "\xff\x8f\x7f\x03\x01\x01\x06Result\x01\xff\x80\x00\x01\x0c\x01\x06Attack\x01\x0c\x00\x01\x03Seq\x01"),
+    (
+        "vegeta",
+        "\xff\x8f\x7f\x03\x01\x01\x06Result\x01\xff\x80\x00\x01\x0c\x01\x06Attack\x01\x0c\x00\x01\x03Seq\x01\x06\x00"
+        "\x01\x04Code\x01\x06\x00\x01\tTimestamp\x01\xff\x82\x00\x01\x07Latency\x01\x04\x00\x01\x08BytesOut\x01\x06\x00"
+        "\x01\x07BytesIn\x01\x06\x00\x01\x05Error\x01\x0c\x00\x01\x04Body\x01\n\x00\x01\x06Method\x01\x0c\x00"
+        "\x01\x03URL\x01\x0c\x00\x01\x07Headers\x01\xff\x86\x00\x00\x00",
+    ),
     ("Gatling", "RUN\tshop.Browse\tbrowse\t1800000000000\t \t3.9.5\n"),
     ("Gatling", "\0\0\0\0\x063.13.5\0\0\0\0\x0bshop.Browse\0\0\0\x01\xa3"),
     ("Gatling", f"{'=' * 80}\n---- Global Information {'-' * 56}\n> request count  20 (OK=20  KO=0 )\n"),

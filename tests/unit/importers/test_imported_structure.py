@@ -14,7 +14,9 @@ from fixtures.command_line import invoke
 
 import labkit
 from labkit._internal import paths, text_decoding
+from labkit._internal.number_formatting import MIB
 from labkit.importers.request_logs.log_import import import_logs, read_log
+from labkit.importers.request_logs.log_parsing import TRUNCATED_ROW
 
 pytestmark = [pytest.mark.before_release, pytest.mark.slow]
 
@@ -240,7 +242,7 @@ def test_k6_json_output_is_read_plain_or_compressed(compress):
 @pytest.mark.parametrize(
     ("label", "encoding"),
     [
-        ("Вход", "cp1251"),
+        ("Поиск анкет", "cp1251"),
         ("Přihlášení", "cp1250"),
         ("用户登录", "gb18030"),
         ("Главная страница", "cp866"),
@@ -256,7 +258,7 @@ def test_a_legacy_encoding_is_guessed_with_a_warning(label, encoding):
     assert any(encoding in note for note in run.answer.notes)
 
 
-def test_an_encoding_that_is_given_or_declared_is_not_guessed():
+def test_an_encoding_that_is_given_or_declared_is_used():
     Path("log").write_bytes("\n".join([HEADER, sample(0, 9, "Łódź")]).encode("iso8859-2"))
     done = invoke("import", "jmeter", "log", "--by", "label", "--no-report", "--encoding", "iso8859-2")
     assert "Łódź" in done.stdout
@@ -268,31 +270,73 @@ def test_an_encoding_that_is_given_or_declared_is_not_guessed():
         assert "--encoding" in invoke("import", "jmeter", "log", "--encoding", wrong).stderr
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "cp1251"])
+def test_a_name_that_is_too_short_for_a_right_guess_comes_with_the_advice_that_corrects_it():
+    Path("log").write_bytes("\n".join([HEADER, sample(0, 9, "Вход")]).encode("cp1251"))
+    assert any("--encoding" in note for note in import_logs("jmeter", ["log"], by="label").answer.notes)
+    assert import_logs("jmeter", ["log"], by="label", encoding="cp1251").blocks[0].workload == "Вход"
+
+
+def decode_log(content, encoding=""):
+    """Return the text of a file with this content, and the encoding that was guessed."""
+    Path("log").write_bytes(content)
+    with text_decoding.open_text(Path("log"), encoding) as opened:
+        return opened.stream.read(), opened.guessed_encoding
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("ascii_bytes", [60, MIB - 1, 2 * MIB - 1])
+def test_unicode_with_one_non_ascii_character_is_read_without_a_guess(encoding, ascii_bytes):
+    text = ("plain\n" * MIB)[:ascii_bytes] + "é\nplain\n"
+    assert decode_log(text.encode(encoding)) == (text, "")
+
+
+def test_ascii_that_resembles_utf7_is_read_unchanged():
+    text = "GET /search?q=+BB8EPgQ4BEEEOg- +BDAEPQQ6BDUEQg-\n"
+    assert decode_log(text.encode()) == (text, "")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_byte_order_mark_overrides_the_given_encoding(encoding):
+    assert decode_log("Вход\n".encode(encoding), "cp1251") == ("Вход\n", "")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "cp1251"])
 def test_decoded_text_does_not_depend_on_the_chunk_size(monkeypatch, encoding):
     text = "plain\r\n" * 9 + "Поиск,Анкета\r\n" * 9 + "Поиск"
-    Path("log").write_bytes(text.encode(encoding))
-    for size in range(16, 40):
-        monkeypatch.setattr(text_decoding, "_CHUNK_CHARS", size)
-        with text_decoding.open_text(Path("log")) as opened:
-            assert opened.stream.read() == text.replace("\r", "")
+    for size in range(1, 20):
+        monkeypatch.setattr(text_decoding, "_CHUNK_BYTES", size)
+        assert decode_log(text.encode(encoding))[0] == text.replace("\r", "")
 
 
-def test_compressed_pipe_may_begin_with_ascii_and_mix_utf8_with_a_legacy_encoding():
-    start = "plain\n" * 500_000 + "Вход\n"
+def test_the_encoding_of_a_compressed_pipe_is_guessed():
+    text = "Поиск анкет\n" * 300_000
     out, into = os.pipe()
-    os.write(into, lzma.compress(start.encode() + "Поиск анкет\n".encode("cp1251")))
+    os.write(into, lzma.compress(text.encode("cp1251"), preset=0))
     os.close(into)
     with text_decoding.open_text(Path(f"/dev/fd/{out}")) as opened:
-        assert opened.stream.read().removeprefix(start) == "Поиск анкет\n"
+        assert opened.stream.read() == text
     os.close(out)
     assert opened.guessed_encoding == "cp1251"
 
 
-def test_byte_that_does_not_fit_the_guessed_encoding_is_shown_as_an_escape():
-    Path("log").write_bytes("Поиск анкет\n".encode("cp1251") + b"plain\n" * 500_000 + b"a\x98b")
-    with text_decoding.open_text(Path("log")) as opened:
-        assert opened.stream.read()[-6:] == r"a\x98b"
+def test_an_undecodable_line_is_refused_with_its_number_and_the_option_that_reads_it():
+    content = ("plain\r\n" * 200_000 + "Поиск\r\n").encode("cp1251")
+    with pytest.raises(labkit.BadInput, match=r"line 200001: .*utf-8.*--encoding"):
+        decode_log(content)
+    assert decode_log(content, "cp1251")[0].endswith("\nПоиск\n")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_last_line_that_is_cut_within_a_character_is_skipped(encoding):
+    Path("log").write_bytes(f"{HEADER}\n{sample(0, 9, 'Вход')}\n{MS + 50},9,Вх".encode(encoding)[:-1])
+    log = read_log("jmeter", Path("log"))
+    assert (len(log.tests[0].rows), log.left_out[TRUNCATED_ROW]) == (1, 1)
+
+
+def test_a_binary_file_among_the_logs_is_skipped():
+    Path("log").write_text(f"{HEADER}\n{A}\n", encoding="utf-8")
+    Path("log.png").write_bytes(b"\x89PNG\r\n\x1a\n" + bytes(range(256)))
+    assert any("log.png" in note for note in import_logs("jmeter", ["log*"]).answer.notes)
 
 
 def test_compression_is_recognized_by_content_and_not_by_extension():
