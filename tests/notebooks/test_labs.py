@@ -148,7 +148,8 @@ assert [run.id for run in (*stored[0]["after"], *stored[1].values(), *stored[2].
     # its live chart and for three notices about a student's stack, each of which has an invisible record.
     assert max(map(count_outputs_in_jupyterlab, executed.cells)) <= 50 - 2 * (1 + 3 * 2)
     assert "With the replicas disconnected" in finding
-    assert "Asynchronous commits went on, and synchronous commits stopped" in finding
+    # They "waited" if the response to an earlier commit arrives late, as on a busy machine.
+    assert re.search(r"Asynchronous commits went on, and synchronous commits (stopped|waited)\.", finding)
     rates = collected.query("measure == 'requests/s'").set_index("series")["value"].map(format_number)
     for query in ("get-user", "search-users"):
         before, after = rates[f"{query}, before"], rates[f"{query}, after"]

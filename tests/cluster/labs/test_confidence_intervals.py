@@ -56,7 +56,9 @@ def tabulate(comparison):
 def test_pairs_alternate_with_one_move_each_and_a_fixed_order_is_named(lab_4, stack):
     names = lab_4.start(ONE_QUERY, repeats=3)
     stack_checks.check_moves_are_possible(stack, names)  # no commands are needed
-    run_loads(names)
+    run_cell(FIRST_LOADS, names)
+    lab_4.backend.delay_s *= 2  # Otherwise all pairs may have the same ratio, which gives no confidence interval.
+    run_cell(LATER_LOADS, names)
     assert "may be noise" in show_finding(names)
     run_cell(PAIRS, names)
     assert list_ids(lab_4.start()["runs"]) == list_ids(names["runs"])

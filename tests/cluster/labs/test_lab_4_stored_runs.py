@@ -1,5 +1,6 @@
 """The runs that lab 4 of labkit 0.13.0 has stored still open in the lab, and give a finding."""
 
+import re
 import zlib
 
 import pytest
@@ -39,6 +40,22 @@ def store_step(names, step, workloads, **facts):
     return runs
 
 
+def check_throughput_is_given(finding, query, runs):
+    """Check that the finding gives the query's throughput as its table does, in any of the three wordings.
+
+    The two backends are equal, so it is chance whether a change is significant, and whether both queries share a verb.
+    """
+    before, after, change = labkit.tables.side_by_side(runs, paired=True).loc[query, "requests", "per second"]
+    text = finding.replace("\N{NO-BREAK SPACE}", " ").replace("95 % CI ", "")
+    line = re.search(r"Throughput\. (.*?) Latency\. ", " ".join(text.split()))[1]
+    if "…" in change:
+        with_shared_verb = f"{change} for {query}" in line
+        with_own_verb = re.search(rf"For {query}, throughput [a-z ]+: {re.escape(change)}\.", line)
+        assert with_shared_verb or with_own_verb, (change, line)
+    else:
+        assert f"from {before} to {after} per second for {query}" in line
+
+
 def test_lab_goes_on_from_first_loads_of_0_13_0(lab_4):
     store_step(old := lab_4.start(), "before", old["reads"])
     run_cell(LATER_LOADS, names := lab_4.start(vus="auto"))
@@ -62,9 +79,11 @@ def test_finished_lab_of_0_13_0_gives_its_report(lab_4, stack, took_turns):
     names = lab_4.start()
     assert list_ids(names["runs"]) == list_ids(reads)
     finding = show_finding(names)
-    assert "for search-users" in finding
     assert ("took turns" in finding) == took_turns
     assert NO_QUOTA in finding
     assert f"lost 0 of {acknowledged:,} acknowledged rows with asynchronous replication" in finding
-    assert list(names["job"].pool_reads(names["runs"])) == QUERIES
+    runs_by_query = names["job"].pool_reads(names["runs"])
+    assert list(runs_by_query) == QUERIES
+    for query, runs in runs_by_query.items():
+        check_throughput_is_given(finding, query, runs)
     assert "share of the table scans" in capture_text(run_cell, "job.show_limits(", names)

@@ -129,8 +129,9 @@ def test_failed_reads_stop_the_kill_and_all_parts_of_the_report_share_their_figu
     monkeypatch.setattr(run_pairing, "explain_duplicate_run", lambda *_: None)
     repeated = ReadComparison([pair, pair, {"before": pair["after"], "after": pair["before"]}])
     table = labkit.tables.side_by_side(repeated.runs_by_query["get-user"], paired=True)
-    rates = [runs["get-user"].table().requests_per_s[0] for runs in pair.values()]
+    first, second = (runs["get-user"].table().iloc[0] for runs in pair.values())
+    responses = 2 * first.requests_per_s * first.measured_s + second.requests_per_s * second.measured_s
     before, after, _ = table.loc["get-user", "requests", "per second"]
-    assert before == format_number((2 * rates[0] + rates[1]) / 3)
+    assert before == format_number(responses / (2 * first.measured_s + second.measured_s))
     assert [format_number(bar.value) for bar in repeated.chart().charts[0].bars[:2]] == [before, after]
     assert re.search(r"\(−.* … \+.*\)", table.loc[("get-user", "requests", "p99, ms"), "change"])
