@@ -283,12 +283,9 @@ def _identify_bottleneck(
         return UNKNOWN, "too many requests were errors"
     if reason := offered_load.explain_why_limited_by_offered_load(measured):
         return "offered", reason
+    if interference := _describe_interference(run, blocks_by_period):
+        return UNKNOWN, interference
     usage = pooled_cpu_usage(run, measured)
-    for period, blocks in blocks_by_period.items():
-        period_usage = pooled_cpu_usage(run, blocks)
-        if period_usage is not None and period_usage.has_interference:
-            cores = f"{format_number(period_usage.external_cores)} of {format_quantity(period_usage.cores, 'core')}"
-            return UNKNOWN, f"{name_other_programs(period_usage)} used {cores} {period}"
     if gains := [change for change in changes if classify_gain(change.low, change.high) == "gain"]:
         gains.sort(key=lambda change: -change.low)
         busy = "" if usage is None else f", with {_describe_cpu_usage(usage)} busy"
@@ -298,26 +295,61 @@ def _identify_bottleneck(
     if not changes:
         return UNKNOWN, "no intervention was possible, or there is no baseline to compare it with"
     if without_interval := [change for change in changes if np.isnan(change.low)]:
-        with_few_rounds = [change for change in without_interval if change.n < intervals.MIN_ROUNDS]
-        no_variance = "a short round had no successful response, or all gave the same result"
-        why = "too few short rounds for an interval" if with_few_rounds else no_variance
-        return UNKNOWN, f"{why} ({', '.join(map(str, with_few_rounds or without_interval))})"
-    gain = f"{100 * MIN_RELEVANT_GAIN:.0f} %"
-    is_inconclusive = any(classify_gain(change.low, change.high) == "nothing" for change in changes)
-    details = (
-        f"no intervention raised throughput significantly, but a gain of {gain} cannot be ruled out"
-        if is_inconclusive
-        else f"no intervention raises throughput by as much as {gain}"
-    )
-    details += f": {', '.join(map(str, changes))}; 95 % intervals"
-    if short := [change for change in changes if change.kind == "short"]:
-        details += f", {min(short, key=lambda change: change.n).rounds}"
+        return UNKNOWN, _explain_missing_intervals(without_interval)
+    return _judge_host_cpu(usage, changes)
+
+
+def _describe_interference(run: Run, blocks_by_period: Mapping[str, Sequence[LoadBlock]]) -> str:
+    """Describe the first period in which other programs took CPU; empty if there is none."""
+    for period, blocks in blocks_by_period.items():
+        usage = pooled_cpu_usage(run, blocks)
+        if usage is not None and usage.has_interference:
+            cores = f"{format_number(usage.external_cores)} of {format_quantity(usage.cores, 'core')}"
+            return f"{name_other_programs(usage)} used {cores} {period}"
+    return ""
+
+
+def _explain_missing_intervals(changes: Sequence[_InterventionEffect]) -> str:
+    """Explain why these changes have no confidence interval."""
+    if with_few_rounds := [change for change in changes if change.n < intervals.MIN_ROUNDS]:
+        return f"too few short rounds for an interval ({_join_changes(with_few_rounds)})"
+    return f"a short round had no successful response, or all gave the same result ({_join_changes(changes)})"
+
+
+def _judge_host_cpu(usage: HostCpu | None, changes: Sequence[_InterventionEffect]) -> tuple[str, str]:
+    """Decide whether the machine's CPU was the bottleneck, given that no change raised throughput significantly."""
+    details = _describe_lack_of_gain(changes)
     if usage is None:
         return UNKNOWN, f"this machine's CPU usage is unknown, and {details}"
     if not usage.is_saturated:
         servers_note = "" if usage.servers else ", the servers' CPU was not measured"
         return UNKNOWN, f"only {_describe_cpu_usage(usage)} were busy{servers_note}; {details}"
-    return UNKNOWN if is_inconclusive else "host", f"{_describe_cpu_usage(usage)} were busy, and {details}"
+    reason = f"{_describe_cpu_usage(usage)} were busy, and {details}"
+    if _may_hide_gain(changes):
+        return UNKNOWN, reason
+    return "host", reason
+
+
+def _may_hide_gain(changes: Sequence[_InterventionEffect]) -> bool:
+    """Return whether a confidence interval includes both zero and a relevant gain."""
+    return any(classify_gain(change.low, change.high) == "nothing" for change in changes)
+
+
+def _describe_lack_of_gain(changes: Sequence[_InterventionEffect]) -> str:
+    """Describe changes of which none raised throughput significantly, with their intervals and rounds."""
+    gain = f"{100 * MIN_RELEVANT_GAIN:.0f} %"
+    if _may_hide_gain(changes):
+        conclusion = f"no intervention raised throughput significantly, but a gain of {gain} cannot be ruled out"
+    else:
+        conclusion = f"no intervention raises throughput by as much as {gain}"
+    description = f"{conclusion}: {_join_changes(changes)}; 95 % intervals"
+    if short := [change for change in changes if change.kind == "short"]:
+        description += f", {min(short, key=lambda change: change.n).rounds}"
+    return description
+
+
+def _join_changes(changes: Sequence[_InterventionEffect]) -> str:
+    return ", ".join(map(str, changes))
 
 
 def _describe_gains(gains: Sequence[_InterventionEffect]) -> str:

@@ -40,22 +40,45 @@ def find_client_bound_throughput_rows(
     duration, and a round lasts until its last request ends. A slower last request therefore lowers the computed
     throughput slightly.
     """
-    rates, means, p99_rows = (
-        [r for r in rows if r.measure == name] for name in ("requests/s", measures.MEAN, measures.P99)
-    )
-    # Compute the lowest and highest throughput ratio B ÷ A that the changes in mean latency can explain. Use the
-    # latencies of all workloads, because a slow workload delays the others if they share clients.
-    min_ratio = min([1.0, *(1 / (1 + row.high) for row in means if row.high is not None)])
-    max_ratio = max([1.0, *(1 / (1 + row.low) for row in means if row.low is not None and row.low > -1)])
-    unexplained = [row for row in rates if 1 + (row.low or 0) > max_ratio or 1 + (row.high or 0) < min_ratio]
-    shortest_ms = min(1000 * block.measured_s * (batch_means.SEGMENTS if block.cut else 1) for block in blocks)
-    edge_effect = min(
-        _LARGE_CHANGE, max([0.0, *(ms or 0 for row in p99_rows for ms in (row.before, row.value))]) / shortest_ms
-    )
-    small_changes = [
-        row for row in rates if row.significant_direction != "nothing" and abs(row.change or 0) < edge_effect
-    ]
-    return ClientBoundThroughputRows(
-        tuple(rates if all(block.paced for block in blocks) else unexplained + small_changes),
-        tuple(row for row in unexplained if abs(row.change or 0) > _LARGE_CHANGE),
-    )
+    rates = _select_measure(rows, "requests/s")
+    unexplained = _select_unexplained_by_latency(rates, _select_measure(rows, measures.MEAN))
+    different_rates = tuple(row for row in unexplained if abs(row.change or 0) > _LARGE_CHANGE)
+    edge_effect = _estimate_edge_effect(_select_measure(rows, measures.P99), blocks)
+    if all(block.paced for block in blocks):
+        return ClientBoundThroughputRows(tuple(rates), different_rates)
+    significant = [row for row in rates if row.significant_direction != "nothing"]
+    small_changes = [row for row in significant if abs(row.change or 0) < edge_effect]
+    return ClientBoundThroughputRows((*unexplained, *small_changes), different_rates)
+
+
+def _select_measure(rows: Sequence[KeyFigure], measure: str) -> list[KeyFigure]:
+    return [row for row in rows if row.measure == measure]
+
+
+def _select_unexplained_by_latency(rates: Sequence[KeyFigure], means: Sequence[KeyFigure]) -> list[KeyFigure]:
+    """Select the changes of throughput whose whole confidence interval is beyond what the mean latencies explain.
+
+    The latencies of all workloads count, because a slow workload delays the others if they share clients.
+    """
+    min_ratio = max_ratio = 1.0  # of the candidate's throughput to the baseline's
+    for mean in means:
+        if mean.high is not None:
+            min_ratio = min(min_ratio, 1 / (1 + mean.high))
+        if mean.low is not None and mean.low > -1:
+            max_ratio = max(max_ratio, 1 / (1 + mean.low))
+    return [row for row in rates if 1 + (row.low or 0) > max_ratio or 1 + (row.high or 0) < min_ratio]
+
+
+def _estimate_edge_effect(p99_rows: Sequence[KeyFigure], blocks: Sequence[ImportedBlock]) -> float:
+    """Return the relative change of throughput that a slow last request can cause, up to `_LARGE_CHANGE`."""
+    slow_request_ms = 0.0
+    for row in p99_rows:
+        slow_request_ms = max(slow_request_ms, row.before or 0, row.value or 0)
+    shortest_recording_ms = min(map(_compute_recording_ms, blocks))
+    return min(_LARGE_CHANGE, slow_request_ms / shortest_recording_ms)
+
+
+def _compute_recording_ms(block: ImportedBlock) -> float:
+    """Return the duration of the recording that a block is, or that it was cut from."""
+    segments = batch_means.SEGMENTS if block.cut else 1
+    return 1000 * block.measured_s * segments
