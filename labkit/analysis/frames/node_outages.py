@@ -23,7 +23,14 @@ from labkit.analysis.frames import service_periods
 from labkit.analysis.frames.operation_effects import RECONNECT_NS, list_operation_effects
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.analysis.frames.service_periods import MIN_GAP_NS, Gap, Tenure, list_tenures, read_block_service
+from labkit.analysis.frames.service_periods import (
+    MIN_GAP_NS,
+    BlockService,
+    Gap,
+    Tenure,
+    list_tenures,
+    read_block_service,
+)
 from labkit.results.schema import LoadBlock, RouteBlock
 from labkit.results.schema.events import Event, ProbeFailed, ProbeRecovered, ServerStalled, UserOperation
 from labkit.results.store import Run
@@ -191,34 +198,74 @@ def _measure_handover(
 
 def _measure_downtime(run: Run, block: LoadBlock, tenure: Tenure, span: _UnreachableSpan) -> _Downtime | None:
     """Return how long a node was down while under load; None if it kept serving although the sampler failed."""
-    from_ns, to_ns = max(tenure.from_ns, span.earliest_ns), min(tenure.to_ns, span.to_ns)
-    is_handover = tenure.successor and span.to_ns > tenure.last_response_ns
-    is_before_promotion = tenure.from_ns > block.from_ns and span.noticed_ns < tenure.from_ns
-    if from_ns >= to_ns or is_handover or is_before_promotion:
+    window = Gap(max(tenure.from_ns, span.earliest_ns), min(tenure.to_ns, span.to_ns))
+    if window.length_ns <= 0:
+        return None
+    if tenure.successor and span.to_ns > tenure.last_response_ns:  # `_measure_handover` covers this outage.
+        return None
+    if tenure.from_ns > block.from_ns and span.noticed_ns < tenure.from_ns:  # The span began before the promotion.
+        return None
+    if _do_requests_record_node(block):
+        return _measure_downtime_from_responses(run, block, span, window)
+    return _estimate_downtime_from_sampler(run, span, window)
+
+
+def _do_requests_record_node(block: LoadBlock) -> bool:
+    """Return False for a load through an HTTP service, k6 or the user's API."""
+    return not block.pools and block.reported is None and API not in block.connections
+
+
+def _estimate_downtime_from_sampler(run: Run, span: _UnreachableSpan, window: Gap) -> _Downtime | None:
+    """Assume that the node went down halfway between the earliest possible time and the sampler's failure."""
+    down_ns = window.to_ns - max(window.from_ns, (span.earliest_ns + span.noticed_ns) // 2)
+    if down_ns <= 0:
+        return None
+    is_injected = _is_injected(run, span.node, span.earliest_ns - _PROBE_TIMEOUT_NS, span.noticed_ns)
+    return _Downtime(span.node, down_ns, is_injected)
+
+
+def _measure_downtime_from_responses(
+    run: Run, block: LoadBlock, span: _UnreachableSpan, window: Gap
+) -> _Downtime | None:
+    """Return the node's longest gap in responses within `window`, the part of `span` in which it should have served."""
+    service = read_block_service(run, block)
+    if not _should_serve(span.node, block, service):
+        return None
+    gap = service.find_longest_gap(span.node, window.from_ns, window.to_ns)
+    min_gap_ns = MIN_GAP_NS if _was_certainly_down(block, span, service, window, gap) else _PROBE_TIMEOUT_NS
+    if gap.length_ns < min_gap_ns:
         return None
     down_since_ns = span.earliest_ns - _PROBE_TIMEOUT_NS
-    if block.pools or block.reported is not None or API in block.connections:
-        down_ns = to_ns - max(from_ns, (span.earliest_ns + span.noticed_ns) // 2)
-        is_injected = _is_injected(run, span.node, down_since_ns, span.noticed_ns)
-        return _Downtime(span.node, down_ns, is_injected) if down_ns > 0 else None
-    service = read_block_service(run, block)
-    gap = service.find_longest_gap(span.node, from_ns, to_ns)
-    should_serve = span.node in {*block.connections, *service.successes} or span.node not in block.nodes
-    # Decide whether the node was certainly down, not just slow: the sampler's query failed without a timeout, and
-    # the load was affected too, or the node stayed unreachable beyond the end of the block. A routing policy such as
-    # least-in-flight may avoid a node without a failed request.
-    outlasts_block = span.noticed_ns <= block.to_ns < span.to_ns - _PROBE_TIMEOUT_NS
-    has_affected_load = service.has_failure(span.node, from_ns, to_ns) or service.was_avoided(span.node, gap)
-    is_certain = not span.timed_out and (outlasts_block or has_affected_load)
-    if not should_serve or gap.length_ns < (MIN_GAP_NS if is_certain else _PROBE_TIMEOUT_NS):
-        return None
     # A short gap without errors may be the normal pause between two requests, so it does not date the outage.
     is_dated = gap.length_ns >= _PROBE_TIMEOUT_NS or service.has_failure(span.node, gap.from_ns, gap.to_ns)
-    if is_dated and gap.from_ns > from_ns:
+    if is_dated and gap.from_ns > window.from_ns:
         down_since_ns = gap.from_ns
-    still_down_ns = block.to_ns if outlasts_block and gap.to_ns >= block.to_ns else 0
+    has_stayed_down = _outlasts_block(span, block) and gap.to_ns >= block.to_ns
+    still_down_ns = block.to_ns if has_stayed_down else 0
     is_injected = _is_injected(run, span.node, down_since_ns, span.noticed_ns, still_down_ns)
     return _Downtime(span.node, gap.length_ns, is_injected, gap)
+
+
+def _should_serve(node: str, block: LoadBlock, service: BlockService) -> bool:
+    """Return False for one of the block's nodes that got no connections, and served no request."""
+    return node not in block.nodes or node in block.connections or node in service.successes
+
+
+def _was_certainly_down(block: LoadBlock, span: _UnreachableSpan, service: BlockService, window: Gap, gap: Gap) -> bool:
+    """Return whether a node was down during its `gap` in responses, and not just slow."""
+    if span.timed_out:
+        return False
+    if _outlasts_block(span, block):
+        return True
+    if service.has_failure(span.node, window.from_ns, window.to_ns):
+        return True
+    # A routing policy such as least-in-flight may avoid a node without a failed request.
+    return service.was_avoided(span.node, gap)
+
+
+def _outlasts_block(span: _UnreachableSpan, block: LoadBlock) -> bool:
+    """Return whether the node was unreachable at the end of a block, and stayed so beyond the sampler's timeout."""
+    return span.noticed_ns <= block.to_ns < span.to_ns - _PROBE_TIMEOUT_NS
 
 
 def _find_downtimes_between_blocks(

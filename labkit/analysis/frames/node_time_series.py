@@ -1,5 +1,6 @@
 """Sampled metrics in wide format: one row per node and second, on the time axis of `per_second`."""
 
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -16,9 +17,12 @@ from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS, METRICS
 from labkit.results.schema import BuiltinFailoverBlock, LoadBlock
 from labkit.results.schema.events import Event, ProbeFailed, ProbeRecovered
+from labkit.results.schema.run_record import ServerRoleAndSettings
 from labkit.results.store import Run
 
 Float64Array = npt.NDArray[np.float64]
+BoolArray = npt.NDArray[np.bool_]
+StrArray = npt.NDArray[np.str_]
 
 _WIDE = sorted((metric for metric in METRICS if metric.wide), key=lambda metric: "connections" in metric.wide)
 NODE_METRICS = {metric.wide: metric.columns for metric in _WIDE if metric.nodes == "servers"}
@@ -96,7 +100,8 @@ def bin_samples(run: Run) -> pd.DataFrame:
         if not arm_samples.empty:
             arm_blocks = filter_rows(blocks, workload=str(workload), arm=str(arm))
             times_ns = _to_run_clock(rows["second"].to_numpy(), arm_blocks)
-            frames += _build_frame_per_node(run, rows[["workload", "arm", "round", "second"]], arm_samples, times_ns)
+            bins = rows[["workload", "arm", "round", "second"]]
+            frames += _build_frame_per_node(run, _BinnedSamples(run, bins, arm_samples, times_ns))
     return pd.concat(frames) if frames else pd.DataFrame()
 
 
@@ -114,48 +119,79 @@ def _to_run_clock(seconds: Float64Array, blocks: pd.DataFrame) -> Float64Array:
     )
 
 
-def _build_frame_per_node(
-    run: Run, bins: pd.DataFrame, samples: pd.DataFrame, times_ns: Float64Array
-) -> list[pd.DataFrame]:
-    """Return a frame for the host, each server and each container, with a row per time bin of a workload and arm."""
-    middles = bins["second"].to_numpy()
-    width_s = 2 * middles[0]
-    min_interval_s = 1.0 if run.record.provider in CONTAINER_PROVIDERS else 0.0
-    interval_s = max(float(run.parameters.get("sample_interval_s") or 1), min_interval_s)
-    reach_s = np.full(len(middles), _MAX_SAMPLE_DISTANCE * max(interval_s, width_s))
-    series = dict(list(samples.sort_values("second").groupby(["node", "metric"])))
+class _BinnedSamples:
+    """The samples of one workload and arm, averaged in its time bins. `times_ns` has their middles in run time."""
 
-    def average(node: str, metric: str, reach_s: Float64Array = reach_s) -> Float64Array:
-        return _average_in_bins(middles, series.get((node, metric)), reach_s)
+    def __init__(self, run: Run, bins: pd.DataFrame, samples: pd.DataFrame, times_ns: Float64Array) -> None:
+        self._bins = bins
+        self._middles: Float64Array = bins["second"].to_numpy()
+        self._series = dict(list(samples.sort_values("second").groupby(["node", "metric"])))
+        self.sampled_names = {str(node) for node, _ in self._series}
+        self.times_ns = times_ns
+        self.width_s: float = 2 * self._middles[0]
+        reach_s = _MAX_SAMPLE_DISTANCE * max(_get_sample_interval_s(run), self.width_s)
+        self._reach_s = np.full(len(bins), reach_s)
 
-    host = {"node": "host", "role": "", **{name: average("host", name) for name in _SAMPLED_METRICS}}
-    frames = [bins.join(pd.DataFrame(host, bins.index))]
+    def average(self, node: str, metric: str, is_down: BoolArray | None = None) -> Float64Array:
+        """Average a metric in each bin. An empty bin takes a nearby sample, unless the node `is_down` in that bin."""
+        reach_s = self._reach_s if is_down is None else self._reach_s * ~is_down
+        return _average_in_bins(self._middles, self._series.get((node, metric)), reach_s)
+
+    def average_all(self, node: str, is_down: BoolArray | None = None) -> dict[str, Float64Array]:
+        return {metric: self.average(node, metric, is_down) for metric in _SAMPLED_METRICS}
+
+    def build_frame(self, node: str, role: str | StrArray, values: Mapping[str, Float64Array]) -> pd.DataFrame:
+        return self._bins.join(pd.DataFrame({"node": node, "role": role, **values}, self._bins.index))
+
+
+def _get_sample_interval_s(run: Run) -> float:
+    interval_s = float(run.parameters.get("sample_interval_s") or 1)
+    if run.record.provider in CONTAINER_PROVIDERS:
+        return max(interval_s, 1.0)
+    return interval_s
+
+
+def _build_frame_per_node(run: Run, samples: _BinnedSamples) -> list[pd.DataFrame]:
+    """Return a frame for the host, each server, each container and each external subscriber, with a row per bin."""
+    frames = [samples.build_frame("host", "", samples.average_all("host"))]
     for node in run.record.nodes:
-        in_recovery = pd.Series(average(node.name, "in_recovery")).ffill().bfill()
-        unsampled_role = node.role or ("standalone" if node.is_standalone else "down")
-        role = np.where(in_recovery.isna(), unsampled_role, np.where(in_recovery >= 0.5, "replica", "primary"))
-        for trial in (
-            block for block in run.blocks if isinstance(block, BuiltinFailoverBlock) and block.new == node.name
-        ):
-            # Mark the node as primary from its promotion on, because older labkit releases did not sample roles.
-            role = np.where(times_ns >= trial.promoted_ns, "primary", role)
-        # The sampler notices an outage only at its next sample, so use the node's state at the end of each bin.
-        down = _is_down(run, node.name, times_ns + 1e9 * _BIN_HALF_WIDTH * width_s)
-        values = {name: average(node.name, name, reach_s * ~down) for name in _SAMPLED_METRICS}
-        for name in _LAG_METRICS:  # sampled on the primary, so also known while the replica is down
-            values[name] = np.where(role == "primary", np.nan, average(node.name, name))
-        columns = {"node": node.name, "role": np.where(down, "down", role), **values}
-        frames.append(bins.join(pd.DataFrame(columns, bins.index)))
-    sampled = {node for node, _ in series}
-    for container in (name for name in run.record.containers if name in sampled):
-        down = _is_down(run, container, times_ns, probe="container")
-        values = {name: average(container, name, reach_s * ~down) for name in _SAMPLED_METRICS}
-        columns = {"node": container, "role": np.where(down, "down", _name_container_role(run, container)), **values}
-        frames.append(bins.join(pd.DataFrame(columns, bins.index)))
-    for slot in sorted(name for name in map(str, sampled) if name.startswith(EXTERNAL_SUBSCRIBER_PREFIX)):
-        columns = {"node": slot, "role": "subscriber", **{name: average(slot, name) for name in _SAMPLED_METRICS}}
-        frames.append(bins.join(pd.DataFrame(columns, bins.index)))
+        frames.append(_build_server_frame(run, node, samples))
+    for container in run.record.containers:
+        if container in samples.sampled_names:
+            frames.append(_build_container_frame(run, container, samples))
+    for name in sorted(samples.sampled_names):
+        if name.startswith(EXTERNAL_SUBSCRIBER_PREFIX):
+            frames.append(samples.build_frame(name, "subscriber", samples.average_all(name)))
     return frames
+
+
+def _build_server_frame(run: Run, node: ServerRoleAndSettings, samples: _BinnedSamples) -> pd.DataFrame:
+    roles = _find_roles(run, node, samples)
+    # The sampler notices an outage only at its next sample, so use the node's state at the end of each bin.
+    is_down = _is_down(run, node.name, samples.times_ns + 1e9 * _BIN_HALF_WIDTH * samples.width_s)
+    values = samples.average_all(node.name, is_down)
+    for metric in _LAG_METRICS:  # sampled on the primary, so also known while the replica is down
+        values[metric] = np.where(roles == "primary", np.nan, samples.average(node.name, metric))
+    return samples.build_frame(node.name, np.where(is_down, "down", roles), values)
+
+
+def _find_roles(run: Run, node: ServerRoleAndSettings, samples: _BinnedSamples) -> StrArray:
+    """Return a server's role in each bin, from the samples of pg_is_in_recovery() or else from the run's record."""
+    in_recovery = pd.Series(samples.average(node.name, "in_recovery")).ffill().bfill()
+    sampled_roles = np.where(in_recovery >= 0.5, "replica", "primary")
+    unsampled_role = node.role or ("standalone" if node.is_standalone else "down")
+    roles = np.where(in_recovery.isna(), unsampled_role, sampled_roles)
+    for block in run.blocks:
+        if isinstance(block, BuiltinFailoverBlock) and block.new == node.name:
+            # Mark the node as primary from its promotion on, because older labkit releases did not sample roles.
+            roles = np.where(samples.times_ns >= block.promoted_ns, "primary", roles)
+    return roles
+
+
+def _build_container_frame(run: Run, container: str, samples: _BinnedSamples) -> pd.DataFrame:
+    is_down = _is_down(run, container, samples.times_ns, probe="container")
+    roles = np.where(is_down, "down", _name_container_role(run, container))
+    return samples.build_frame(container, roles, samples.average_all(container, is_down))
 
 
 def _name_container_role(run: Run, name: str) -> str:
@@ -176,7 +212,7 @@ def _average_in_bins(middles: Float64Array, samples: pd.DataFrame | None, reach_
     return np.asarray(np.where(end > first, means, fallback), float)
 
 
-def _is_down(run: Run, node: str, times_ns: Float64Array, probe: str = "server") -> npt.NDArray[np.bool_]:
+def _is_down(run: Run, node: str, times_ns: Float64Array, probe: str = "server") -> BoolArray:
     """Return for each of `times_ns` whether the node was unresponsive to the sampler, and not just slow."""
     if probe == "server":
         spans = [span for span in node_outages.find_unreachable_spans(run) if span.node == node]

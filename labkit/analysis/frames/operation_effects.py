@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pandas as pd
@@ -128,39 +128,55 @@ def _select_affected_requests(failed: pd.DataFrame, effect: OperationEffect) -> 
 
 def _derive_effects(
     run: Run, operation: UserOperation, earlier: Sequence[UserOperation], later: Sequence[UserOperation]
-) -> Iterator[OperationEffect]:
-    verb, nodes = operation.verb, _list_targets(run, operation)
+) -> list[OperationEffect]:
+    """List an operation's direct effects, followed by that on commits which wait for a synchronous replica."""
     from_ns, to_ns = operation.at_ns - _SIGNAL_TOLERANCE_NS, _find_end_of_effect(run, operation, later)
-    if verb in ("failover", "switchover"):
+    effects = _list_direct_effects(run, operation, from_ns, to_ns)
+    if _can_disturb_replication(run, operation) and _may_wait_for_replicas(run, earlier):
+        until_ns = _NEVER if operation.verb == "promote" else to_ns
+        effects.append(OperationEffect(_list_node_names(run), from_ns, until_ns, _TIMEOUTS, blocks_commits=True))
+    return effects
+
+
+def _list_direct_effects(run: Run, operation: UserOperation, from_ns: int, to_ns: int) -> list[OperationEffect]:
+    verb, nodes = operation.verb, _list_targets(run, operation)
+    outage = OperationEffect(nodes, from_ns, to_ns, _UNAVAILABLE)
+    timeouts = OperationEffect(nodes, from_ns, to_ns, _TIMEOUTS)
+    if verb == "failover":
         old_primaries = _find_primaries(run, operation.at_ns)
-        yield OperationEffect(nodes, from_ns, to_ns, _TIMEOUTS if verb == "failover" else _UNAVAILABLE)
-        yield OperationEffect(old_primaries, from_ns, _NEVER, _READ_ONLY)
-        for old in old_primaries if verb == "failover" else ():  # The old primary is fenced, and stays down.
-            yield OperationEffect({old}, from_ns, _find_recovery(run, {old}, to_ns), _UNAVAILABLE)
-    elif fault := _FAULT_BY_VERB.get(verb):  # The node may also be brought back without a recorded operation.
+        effects = [timeouts, OperationEffect(old_primaries, from_ns, _NEVER, _READ_ONLY)]
+        for old in old_primaries:  # The old primary is fenced, and stays down.
+            effects.append(OperationEffect({old}, from_ns, _find_recovery(run, {old}, to_ns), _UNAVAILABLE))
+        return effects
+    if verb == "switchover":
+        return [outage, OperationEffect(_find_primaries(run, operation.at_ns), from_ns, _NEVER, _READ_ONLY)]
+    if verb in _FAULT_BY_VERB:  # The node may also be brought back without a recorded operation.
         back_ns = min(to_ns, _find_recovery(run, nodes, operation.t_ns))
-        yield OperationEffect(nodes, from_ns, back_ns, _UNAVAILABLE)
-        if fault.sqlstates:
-            yield OperationEffect(nodes, from_ns, back_ns, fault.sqlstates)
-        if nodes.isdisjoint(_list_node_names(run)):  # No commit waits for a container such as the backend.
-            return
-    elif verb == "partition":
+        effects = [replace(outage, to_ns=back_ns)]
+        if sqlstates := _FAULT_BY_VERB[verb].sqlstates:
+            effects.append(OperationEffect(nodes, from_ns, back_ns, sqlstates))
+        return effects
+    if verb == "partition" and run.record.provider == "embedded":
         # Clients still reach an embedded server, but an HA manager stops a partitioned primary.
-        stopped = nodes & _find_primaries(run, operation.at_ns) if run.record.provider == "embedded" else nodes
-        yield OperationEffect(stopped, from_ns, to_ns, _UNAVAILABLE)
-    elif verb in ("start", "rejoin", "configure"):  # `configure` may restart the server.
-        yield OperationEffect(nodes, from_ns, to_ns, _UNAVAILABLE)
-    elif verb == "limit" or (verb == "synchronous" and operation.arguments.get("mode") != ASYNC):
-        yield OperationEffect(nodes, from_ns, to_ns, _TIMEOUTS)
+        return [replace(outage, nodes=nodes & _find_primaries(run, operation.at_ns))]
+    if verb in ("partition", "start"):
+        return [outage]
     if verb == "rejoin":
-        yield OperationEffect(nodes, from_ns, _NEVER, _READ_ONLY)
-    if verb == "configure":
-        for setting in _ERRORS_BY_SETTING.keys() & operation.arguments.keys():
-            yield OperationEffect(nodes, from_ns, _NEVER, _ERRORS_BY_SETTING[setting])
-    disturbs_replication = verb in (*_FAULT_BY_VERB, "partition", "delay", "limit", "promote", "repoint", "disconnect")
-    if (disturbs_replication or verb in ("rejoin", "configure")) and _may_wait_for_replicas(run, earlier):
-        until_ns = _NEVER if verb == "promote" else to_ns
-        yield OperationEffect(_list_node_names(run), from_ns, until_ns, _TIMEOUTS, blocks_commits=True)
+        return [outage, OperationEffect(nodes, from_ns, _NEVER, _READ_ONLY)]
+    if verb == "configure":  # `configure` may restart the server.
+        settings = _ERRORS_BY_SETTING.keys() & operation.arguments.keys()
+        return [outage, *(OperationEffect(nodes, from_ns, _NEVER, _ERRORS_BY_SETTING[name]) for name in settings)]
+    if verb == "limit":
+        return [timeouts]
+    if verb == "synchronous" and operation.arguments.get("mode") != ASYNC:
+        return [timeouts]
+    return []
+
+
+def _can_disturb_replication(run: Run, operation: UserOperation) -> bool:
+    if operation.verb in _FAULT_BY_VERB:  # No commit waits for a container such as the backend.
+        return not _list_targets(run, operation).isdisjoint(_list_node_names(run))
+    return operation.verb in ("partition", "delay", "limit", "promote", "repoint", "disconnect", "rejoin", "configure")
 
 
 def _list_node_names(run: Run) -> set[str]:
