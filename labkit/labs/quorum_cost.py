@@ -6,10 +6,9 @@ from dataclasses import dataclass
 
 import pandas as pd
 
-from labkit._internal.number_formatting import format_abs_percent, format_number, format_relative_change
-from labkit.analysis.formatting import format_row_interval
+from labkit._internal.number_formatting import format_abs_percent, format_number
 from labkit.analysis.frames.block_timeline import tabulate_block_times, tabulate_operations
-from labkit.analysis.summaries.paired_changes import build_paired_row, explain_no_interval
+from labkit.analysis.summaries.paired_changes import build_paired_row, explain_no_interval, format_change_with_interval
 from labkit.errors import BadInput
 from labkit.results.schema.answer import KeyFigure
 from labkit.results.store import Run
@@ -114,4 +113,4 @@ def _describe_throughput(row: KeyFigure) -> str:
 
 
 def _format_change(row: KeyFigure) -> str:
-    return "no interval" if row.change is None else f"{format_relative_change(row.change)} ({format_row_interval(row)})"
+    return "no interval" if row.change is None else format_change_with_interval(row)

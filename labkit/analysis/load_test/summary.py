@@ -169,7 +169,7 @@ def _collect_rows(
 def _describe_change(row: KeyFigure, noun: str) -> str:
     if row.low is None:
         unit = "per second" if row.better == "more" else "ms"
-        span = f"from {format_number(row.before)} to {format_number(row.value)} {unit}"
+        span = paired_changes.format_span(row, unit)
         return f"{noun} went {span}, which may be noise, because there is no confidence interval"
     return f"{noun} {paired_changes.choose_verb_for_change(row)} ({_format_change(row)})"
 

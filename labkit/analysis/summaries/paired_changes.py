@@ -163,38 +163,62 @@ def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: s
 
     `measure_name` is the metric's name in that text, such as "reads" or "p99 latency".
     """
-    with_interval = [row for row in rows if row.low is not None and row.high is not None]
-    if not rows or len(with_interval) < len(rows):
-        n = min((len(row.rounds) for row in rows if row not in with_interval), default=0)
-        return GainVerdict("nothing", "Inconclusive.", explain_no_interval(n), "inconclusive")
-    better, worse = ([row for row in rows if row.substantial_direction == shows] for shows in ("better", "worse"))
-    min_gain = min(_get_gain_bounds(row)[0] for row in rows)
-    max_gain = max(_get_gain_bounds(row)[1] for row in rows)
-    if len(better) == len(rows):
-        summary = _describe_change(rows, measure_name)
-        bound = f"The gain is at least {format_abs_percent(min_gain, math.floor)} %."
-        return GainVerdict("gain", f"Yes: {summary}.", bound, summary)
-    if len(worse) == len(rows):
-        summary = _describe_change(rows, measure_name)
-        bound = f"The loss is at least {format_abs_percent(max_gain, math.floor)} %."
-        return GainVerdict("loss", f"No: {summary}.", bound, summary)
+    without_interval = [row for row in rows if row.low is None or row.high is None]
+    if not rows or without_interval:
+        rounds = min((len(row.rounds) for row in without_interval), default=0)
+        return GainVerdict("nothing", "Inconclusive.", explain_no_interval(rounds), "inconclusive")
+    better = [row for row in rows if row.substantial_direction == "better"]
+    worse = [row for row in rows if row.substantial_direction == "worse"]
     unchanged = [row for row in rows if row.substantial_direction == "nothing"]
+    if len(better) == len(rows):
+        return _conclude_gain(rows, measure_name)
+    if len(worse) == len(rows):
+        return _conclude_loss(rows, measure_name)
+    if better and worse:
+        summary = _describe_change_of_workloads(better, measure_name)
+        detail = f"For {_format_workload_names(worse)}: {_describe_change(worse, measure_name)}."
+        return GainVerdict("some gain", f"In part: {summary}.", detail, summary)
     if better:
-        summary = f"{_describe_change(better, measure_name)} for {_format_workload_names(better)}"
-        other = (
-            f"{_format_workload_names(worse)}: {_describe_change(worse, measure_name)}"
-            if worse
-            else f"{_format_workload_names(unchanged)}: {assess_gain(unchanged, measure_name).short}"
-        )
-        return GainVerdict("some gain", f"In part: {summary}.", f"For {other}.", summary)
+        summary = _describe_change_of_workloads(better, measure_name)
+        return GainVerdict("some gain", f"In part: {summary}.", _describe_unchanged(unchanged, measure_name), summary)
     if worse:
-        summary = f"{_describe_change(worse, measure_name)} for {_format_workload_names(worse)}"
-        rest = assess_gain(unchanged, measure_name).short
-        return GainVerdict("some loss", f"{summary}.", f"For {_format_workload_names(unchanged)}: {rest}.", summary)
-    texts = describe_small_change(rows, f" {where}", "throughput" if rows[0].better == "more" else measure_name)
+        summary = _describe_change_of_workloads(worse, measure_name)
+        return GainVerdict("some loss", f"{summary}.", _describe_unchanged(unchanged, measure_name), summary)
+    return _conclude_small_change(rows, measure_name, where)
+
+
+def _conclude_gain(rows: Sequence[KeyFigure], measure_name: str) -> GainVerdict:
+    summary = _describe_change(rows, measure_name)
+    min_gain = min(_get_gain_bounds(row)[0] for row in rows)
+    bound = f"The gain is at least {format_abs_percent(min_gain, math.floor)} %."
+    return GainVerdict("gain", f"Yes: {summary}.", bound, summary)
+
+
+def _conclude_loss(rows: Sequence[KeyFigure], measure_name: str) -> GainVerdict:
+    summary = _describe_change(rows, measure_name)
+    max_gain = max(_get_gain_bounds(row)[1] for row in rows)
+    bound = f"The loss is at least {format_abs_percent(max_gain, math.floor)} %."
+    return GainVerdict("loss", f"No: {summary}.", bound, summary)
+
+
+def _conclude_small_change(rows: Sequence[KeyFigure], measure_name: str, where: str) -> GainVerdict:
+    """Word the conclusion on rows that all have a confidence interval, and no substantial change."""
+    noun = "throughput" if rows[0].better == "more" else measure_name
+    texts = describe_small_change(rows, f" {where}", noun)
     if any(row.significant_direction == "better" for row in rows):
         return GainVerdict("slight gain", *texts)
-    return GainVerdict("nothing" if any(row.verdict == "inconclusive" for row in rows) else "no gain", *texts)
+    if any(row.verdict == "inconclusive" for row in rows):
+        return GainVerdict("nothing", *texts)
+    return GainVerdict("no gain", *texts)
+
+
+def _describe_change_of_workloads(rows: Sequence[KeyFigure], measure_name: str) -> str:
+    return f"{_describe_change(rows, measure_name)} for {_format_workload_names(rows)}"
+
+
+def _describe_unchanged(rows: Sequence[KeyFigure], measure_name: str) -> str:
+    """Describe the rows without a substantial change in a sentence, after those that have one."""
+    return f"For {_format_workload_names(rows)}: {assess_gain(rows, measure_name).short}."
 
 
 def describe_small_change(rows: Sequence[KeyFigure], of: str = "", noun: str = "") -> tuple[str, str, str]:
@@ -221,12 +245,23 @@ def describe_small_change(rows: Sequence[KeyFigure], of: str = "", noun: str = "
     return f"{capitalize_first(verdict)}.", f"The change{of} is {sizes} (95 % CI {limits}).", f"{verdict} ({limits} %)"
 
 
+def format_change_with_interval(row: KeyFigure, *, names_interval: bool = False) -> str:
+    """Format a row's change as `+2 % (−6 … +11)`, or with `names_interval` as `+2 % (95 % CI −6 … +11)`."""
+    name = "95 % CI " if names_interval else ""
+    return f"{format_relative_change(row.change)} ({name}{format_row_interval(row)})"
+
+
+def format_span(row: KeyFigure, unit: str) -> str:
+    """Format a row's two figures, as in `from 400 to 600 per second`."""
+    return f"from {format_number(row.before)} to {format_number(row.value)} {unit}"
+
+
 def format_changes_with_intervals(rows: Sequence[KeyFigure]) -> str:
     """List each row's change and confidence interval: `get-user +2 % (−6 … +11), search-users …`."""
     parts = []
     for row in rows:
-        change = f"{format_relative_change(row.change)} ({format_row_interval(row)})"
-        parts.append(f"{_format_workload_names([row])} {'no CI' if row.low is None else change}")
+        change = "no CI" if row.low is None else format_change_with_interval(row)
+        parts.append(f"{_format_workload_names([row])} {change}")
     return ", ".join(parts)
 
 

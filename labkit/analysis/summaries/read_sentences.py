@@ -2,12 +2,17 @@
 
 from collections.abc import Mapping, Sequence
 
-from labkit._internal.number_formatting import format_abs_percent, format_number, format_relative_change, join_with_and
-from labkit.analysis.formatting import capitalize_first, format_row_interval
+from labkit._internal.number_formatting import format_abs_percent, format_number, join_with_and
+from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.frames.saturation_rules import Saturation
-from labkit.analysis.summaries.paired_changes import choose_verb_for_change, get_subject
+from labkit.analysis.summaries.paired_changes import (
+    choose_verb_for_change,
+    format_change_with_interval,
+    format_span,
+    get_subject,
+)
 from labkit.results.schema.answer import KeyFigure
 from labkit.results.store import Run
 
@@ -47,24 +52,15 @@ def describe_changes(noun: str, rows: Sequence[KeyFigure], unit: str, *, is_name
     by_verb = group_by([row for row in rows if row.low is not None], choose_verb_for_change)
     sentences = []
     for verb, group in by_verb.items():
-        changes = [_format_change(row, names_interval=row is group[0]) for row in group]
+        changes = [format_change_with_interval(row, names_interval=row is group[0]) for row in group]
         if len(by_verb) == 1:
             sentences.append(f"{subject} {verb}: {join_figures(changes, group, is_named=is_named)}.")
         else:
             sentences.append(f"For {join_with_and(map(get_subject, group))}, {noun} {verb}: {join_with_and(changes)}.")
     if single := [row for row in rows if row.low is None]:
-        spans = [_format_span(row, unit) for row in single]
+        spans = [format_span(row, unit) for row in single]
         sentences.append(f"{subject} went {join_figures(spans, single, is_named=is_named)}.")
     return sentences
-
-
-def _format_change(row: KeyFigure, *, names_interval: bool) -> str:
-    name = "95 % CI " if names_interval else ""
-    return f"{format_relative_change(row.change)} ({name}{format_row_interval(row)})"
-
-
-def _format_span(row: KeyFigure, unit: str) -> str:
-    return f"from {format_number(row.before)} to {format_number(row.value)} {unit}"
 
 
 def join_figures(figures: Sequence[str], rows: Sequence[KeyFigure], *, is_named: bool) -> str:
@@ -113,10 +109,10 @@ def describe_each_limit(limits: Mapping[str, Saturation]) -> str:
 
 def describe_quota_change(row: KeyFigure, query: str) -> str:
     """Say in a clause how the replicas' throughput compares with the primary's under a quota. `query` may be empty."""
-    subject, span = query or "throughput", _format_span(row, "per second")
+    subject, span = query or "throughput", format_span(row, "per second")
     if row.low is None:
         return f"{subject} went {span}"
     if row.verdict == "higher":
         return f"{subject} rose {span}: {format_amount(row)}"
     subject = f"the throughput of {query}" if query else "throughput"
-    return f"{subject} {choose_verb_for_change(row)}: {_format_change(row, names_interval=True)}"
+    return f"{subject} {choose_verb_for_change(row)}: {format_change_with_interval(row, names_interval=True)}"
