@@ -2,8 +2,7 @@
 
 import pandas as pd
 
-from labkit._internal.names import shorten_arm_name
-from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.frames.measured_blocks import list_result_blocks, name_load
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
 from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, ArmTimeSlices
@@ -52,7 +51,7 @@ def has_separate_turns(run: Run) -> bool:
 def describe_failed_requests(run: Run) -> list[str]:
     """List the arms whose separate turns had a wrong response or an error rate above 1 %, one sentence each."""
     return [
-        f"{result.workload}, {shorten_arm_name(arm)}: "
+        f"{name_load(result.workload, arm)}: "
         f"{turns.errors:,} of {turns.errors + sum(turns.responses):,} requests failed in the "
         "interleaved turns" + "".join(f"; on {' '.join(text.split())}" for text in list(turns.problems.values())[:1])
         for result in run.record.interleaved

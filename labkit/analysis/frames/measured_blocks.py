@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from labkit._internal.names import shorten_arm_name
 from labkit._internal.percentiles import find_neighbour_indices, interpolate_percentiles
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.percentile_algorithms import BucketCounts, RankSelector, percentiles_from_summaries
@@ -410,6 +411,11 @@ def read_measured_blocks(run: Run) -> list[MeasuredBlock]:
 def has_only_samples(run: Run) -> bool:
     """Return whether the run is a recording without a request log."""
     return run.experiment == RECORDING and not any(block.requests for block in run._blocks_of(LoadBlock))
+
+
+def name_load(workload: str, arm: str) -> str:
+    """Name a workload and arm at the start of a validity problem, such as "get-user, replicas"."""
+    return f"{workload}, {shorten_arm_name(arm)}"
 
 
 def list_result_blocks(run: Run) -> list[LoadBlock]:

@@ -1,7 +1,7 @@
 """The pauses of a load generator, as after Ctrl-Z or a laptop's sleep, which can pass for the servers' latency."""
 
-from labkit._internal.names import shorten_arm_name
 from labkit._internal.number_formatting import format_duration
+from labkit.analysis.frames.measured_blocks import name_load
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import Caveat
@@ -16,8 +16,7 @@ def describe_long_suspensions(run: Run) -> list[str]:
     for (workload, arm), blocks in group_by(_list_kept_loads(run), lambda block: (block.workload, block.arm)).items():
         suspended_ns = sum(block.suspended_ns for block in blocks)
         if suspended_ns / 1e9 > _MAX_SUSPENDED_SHARE * sum(max(block.measured_s, 0) for block in blocks):
-            load_name = f"{workload}, {shorten_arm_name(arm)}"
-            problems.append(f"{load_name}: {_describe_suspension(suspended_ns)}, so measure again")
+            problems.append(f"{name_load(workload, arm)}: {_describe_suspension(suspended_ns)}, so measure again")
     return problems
 
 

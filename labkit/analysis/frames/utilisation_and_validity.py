@@ -8,11 +8,15 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal.names import shorten_arm_name
 from labkit._internal.number_formatting import format_percent, format_quantity
 from labkit.analysis.frames import interleaved_time_slices, node_outages, suspensions
 from labkit.analysis.frames.host_cpu import build_unread_cpu_usage, pooled_cpu_usage, split_cpu_usage_by_consumer
-from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm, list_result_blocks
+from labkit.analysis.frames.measured_blocks import (
+    MeasuredBlock,
+    group_blocks_by_workload_and_arm,
+    list_result_blocks,
+    name_load,
+)
 from labkit.analysis.frames.operation_effects import count_explained_errors
 from labkit.analysis.frames.request_stats import errors, headline
 from labkit.analysis.frames.resource_samples import resources
@@ -197,7 +201,7 @@ def validity(run: Run) -> list[str]:
     """
     problems, error_rate_problems = validity_problems(run), find_error_rate_problems(run)
     for row in iter_rows(headline(run)):
-        load_name = _name_load(row.workload, row.arm)
+        load_name = name_load(row.workload, row.arm)
         blocks = [block for block in list_result_blocks(run) if (block.workload, block.arm) == (row.workload, row.arm)]
         # If a server hangs, every user is stuck in a request that began during the warm-up. The measured part then has
         # no requests and no errors, so also check the errors of the whole block.
@@ -213,10 +217,6 @@ def validity(run: Run) -> list[str]:
     return problems + interleaved_time_slices.describe_failed_requests(run)
 
 
-def _name_load(workload: str, arm: str) -> str:
-    return f"{workload}, {shorten_arm_name(arm)}"
-
-
 def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
     """Map each (workload, arm) with an error rate above 1 % to the sentence that `validity` reports for it."""
     problems = {}
@@ -230,7 +230,7 @@ def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
             problem = f"{percent} of the requests were errors, more than {100 * MAX_ERROR_SHARE:g} %"
             if explained:
                 problem += f", not counting the {explained.total():,} that operations on the cluster explain"
-            problems[key] = f"{_name_load(*key)}: {problem}{describe_most_common_error(blocks, explained)}"
+            problems[key] = f"{name_load(*key)}: {problem}{describe_most_common_error(blocks, explained)}"
     return problems
 
 
@@ -265,5 +265,5 @@ def validity_problems(run: Run) -> list[str]:
     for row in iter_rows(failures[failures["sqlstate"] == SQLSTATE_WRONG_RESPONSE]):
         first = f", the first one {row.message}" if row.message else ""
         wrong = format_quantity(row.requests, "response was wrong", "responses were wrong")
-        problems.append(f"{_name_load(row.workload, row.arm)}: {wrong}{first}")
+        problems.append(f"{name_load(row.workload, row.arm)}: {wrong}{first}")
     return problems
