@@ -2,6 +2,7 @@
 
 import contextlib
 import zlib
+from collections.abc import Iterable, Sequence
 from typing import Literal
 
 from labkit._internal import paths
@@ -23,6 +24,11 @@ def name_mode(mode: str) -> str:
     """Name a lab's replication mode in a sentence."""
     names = {"async": "asynchronous replication", "keep": "the stack's own mode"}
     return names.get(mode, f"synchronous replication (`{mode}`)")
+
+
+def name_mode_briefly(mode: str) -> str:
+    """Name a mode as `name_mode` does, but a synchronous one only by its setting, such as "`ANY 1`"."""
+    return name_mode(mode) if mode in ("async", "keep") else f"`{mode}`"
 
 
 def title_mode(mode: str) -> str:
@@ -52,6 +58,18 @@ def find_isolation_s(run: Run) -> tuple[float, float] | None:
     if kills.empty or losses.empty or len(losses) < len(run.record.nodes) - 1:
         return None
     return float(losses.max()), float(kills.min())
+
+
+def were_replicas_disconnected(runs: Iterable[Run]) -> bool:
+    """Return whether the primary had lost all its replicas before each run's kill."""
+    return all(map(find_isolation_s, runs))
+
+
+def describe_losses(losses: Sequence[str], runs: Iterable[Run]) -> str:
+    """Return the sentence on the rows that the kills in `runs` lost, from phrases such as "0 of 202 with `ANY 1`"."""
+    # A joint hand-in quotes only this sentence, and without the disconnection the loss would pass for the usual one.
+    start = "With the replicas disconnected, killing" if were_replicas_disconnected(runs) else "Killing"
+    return f"{start} the primary lost {', and '.join(losses)}."
 
 
 def judge_isolated_commits(run: Run, mode: str) -> Literal["went on", "stopped", "waited", ""]:

@@ -26,7 +26,7 @@ class _AuditedKill:
 
     def describe_loss(self, total: str) -> str:
         """Return a phrase such as "0 of 202 with `ANY 1`". `total` is the text for the acknowledged rows."""
-        loss = f"{self.audit.lost:,} of {total} with {_name_mode(self.mode)}"
+        loss = f"{self.audit.lost:,} of {total} with {kill_finding.name_mode_briefly(self.mode)}"
         if self.has_promoted_stale_replica:
             loss += " and the stale replica promoted"
         return f"{loss} (an uncertain count)" if self.audit.warnings else loss
@@ -59,7 +59,7 @@ def describe_failover(run: Run, audit: RowAudit, control: ControlExperiment, row
         return "The primary was killed under write load."
     leads = {name: rows_by_replica[promoted] - rows for name, rows in rows_by_replica.items() if name != promoted}
     is_stale = any(lead < 0 for lead in leads.values()) or any(kill.has_promoted_stale_replica for kill in kills)
-    if _were_replicas_disconnected(kills) and not is_stale:
+    if kill_finding.were_replicas_disconnected(kill.run for kill in kills) and not is_stale:
         return (
             f"{'Both times, the' if len(kills) > 1 else 'The'} replicas were disconnected, "
             "the primary was killed under write load, and the freshest replica was promoted."
@@ -68,7 +68,7 @@ def describe_failover(run: Run, audit: RowAudit, control: ControlExperiment, row
         f"{format_quantity(abs(lead), 'row')} {'behind' if lead < 0 else 'ahead of'} {name}"
         for name, lead in leads.items()
     )
-    mode = _name_mode(kill_finding.read_mode(run))
+    mode = kill_finding.name_mode_briefly(kill_finding.read_mode(run))
     return f"The primary was killed under write load. With {mode}, the promoted replica, {promoted}, was {comparison}."
 
 
@@ -80,27 +80,24 @@ def _list_kills(run: Run, audit: RowAudit, control: ControlExperiment) -> list[_
     return sorted(kills, key=lambda kill: kill.mode != "async")
 
 
-def _name_mode(mode: str) -> str:
-    return kill_finding.name_mode(mode) if mode == "async" else f"`{mode}`"
-
-
-def _were_replicas_disconnected(kills: Sequence[_AuditedKill]) -> bool:
-    return all(kill_finding.find_isolation_s(kill.run) for kill in kills)
-
-
 def _describe_losses(kills: Sequence[_AuditedKill], control: ControlExperiment) -> str:
     """Return the answer to the lab's title."""
     first, *others = kills
     losses = [first.describe_loss(format_quantity(first.audit.acknowledged, "acknowledged row"))]
     losses += [kill.describe_loss(f"{kill.audit.acknowledged:,}") for kill in others]
-    # A joint hand-in quotes only the answer, and without the disconnection the loss would pass for the usual one.
-    start = "With the replicas disconnected, killing" if _were_replicas_disconnected(kills) else "Killing"
-    answer = f"{start} the primary lost {', and '.join(losses)}."
-    return f"{answer} The experiment with {_name_mode(control.mode)} failed." if control.failure else answer
+    answer = kill_finding.describe_losses(losses, [kill.run for kill in kills])
+    if control.failure:
+        return f"{answer} The experiment with {kill_finding.name_mode_briefly(control.mode)} failed."
+    return answer
 
 
 def _describe_uncertain_counts(kills: Sequence[_AuditedKill]) -> str:
-    return " ".join(f"With {_name_mode(kill.mode)}, {warning}." for kill in kills for warning in kill.audit.warnings)
+    sentences = []
+    for kill in kills:
+        sentences += [
+            f"With {kill_finding.name_mode_briefly(kill.mode)}, {warning}." for warning in kill.audit.warnings
+        ]
+    return " ".join(sentences)
 
 
 def _describe_isolated_commits(kills: Sequence[_AuditedKill]) -> str:

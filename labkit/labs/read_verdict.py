@@ -29,16 +29,16 @@ def list_answer_sentences(moves: Sequence[ReadMove], with_quota: Sequence[ReadMo
     rows = [_compare_speed(move) for move in main]
     quota_gains = _select("better", [_compare_with_quota(move) for move in with_quota])
     is_throughput = all(row.measure != measures.P50 for row in [*rows, *quota_gains])
-    if not (moves and is_throughput and _have_moved(moves)):
-        speed = _describe_speed(rows, has_quota=not moves, is_named=is_named)
-        return [*speed, describe_move(main, is_named=is_named)]
-    return _describe_throughput_after_move(moves, quota_gains, is_named=is_named)
+    if is_throughput and _have_moved(moves):
+        return _describe_throughput_after_move(moves, rows, quota_gains, is_named=is_named)
+    speed = _describe_speed(rows, has_quota=not moves, is_named=is_named)
+    return [*speed, describe_move(main, is_named=is_named)]
 
 
 def _describe_throughput_after_move(
-    moves: Sequence[ReadMove], quota_gains: Sequence[KeyFigure], *, is_named: bool
+    moves: Sequence[ReadMove], rows: Sequence[KeyFigure], quota_gains: Sequence[KeyFigure], *, is_named: bool
 ) -> list[str]:
-    rows = [move.compare("requests_per_s") for move in moves]
+    """Answer for reads that have left the primary. `rows` has each move's change of throughput."""
     gains, losses = _select("better", rows), _select("worse", rows)
     if gains:
         answer = f"{_MOVED}, and served more of them: {_list_amounts(gains, is_named=is_named)}."
@@ -69,7 +69,7 @@ def describe_move(moves: Sequence[ReadMove], *, is_named: bool) -> str:
         return "The replicas served the reads, with an unknown effect on the primary's CPU."
     if not (busy := _list_busy(measured)):
         return f"The primary had little load to move: its CPU went {_format_cpu(measured[0], is_named=is_named)}."
-    if stayed := [move for move in busy if not has_load_moved(*move.read_primary("cpu_percent"))]:
+    if stayed := _list_unmoved(measured):
         return f"The primary kept at least half of its CPU use, which went {_format_cpu(stayed[0], is_named=is_named)}."
     return f"The reads moved to the replicas: the primary's CPU fell {_format_cpu(busy[0], is_named=is_named)}."
 
@@ -84,9 +84,13 @@ def _list_busy(moves: Sequence[ReadMove]) -> list[ReadMove]:
     return busy
 
 
+def _list_unmoved(moves: Sequence[ReadMove]) -> list[ReadMove]:
+    """List the moves after which a busy primary kept at least half of its CPU use."""
+    return [move for move in _list_busy(moves) if not has_load_moved(*move.read_primary("cpu_percent"))]
+
+
 def _have_moved(moves: Sequence[ReadMove]) -> bool:
-    busy = _list_busy(moves)
-    return bool(busy) and all(has_load_moved(*move.read_primary("cpu_percent")) for move in busy)
+    return bool(_list_busy(moves)) and not _list_unmoved(moves)
 
 
 def _format_cpu(move: ReadMove, *, is_named: bool) -> str:

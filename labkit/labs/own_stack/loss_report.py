@@ -62,8 +62,7 @@ def answer_losses(kills: Mapping[str, Run], modes: Sequence[str], since: str) ->
     for mode, run in audited.items():
         unit = "" if losses else " acknowledged rows"
         losses.append(_describe_loss(run, mode, unit, is_separate=get_start(run) < since))
-    kill = "With the replicas disconnected, killing the primary" if _were_isolated(audited) else "Killing the primary"
-    return f"{kill} lost {', and '.join(losses)}."
+    return kill_finding.describe_losses(losses, audited.values())
 
 
 def explain_losses(kills: Mapping[str, Run], modes: Sequence[str]) -> dict[str, str]:
@@ -86,7 +85,6 @@ def _describe_loss(run: Run, mode: str, unit: str, *, is_separate: bool) -> str:
     """Return a phrase such as "0 of 202 with `ANY 1`", and in brackets what a reader must know to trust it."""
     result = find_leading_audit(run)
     assert result is not None
-    name = kill_finding.name_mode(mode) if mode in ("async", "keep") else f"`{mode}`"
     remarks = []
     if result.skipped_wait:
         remarks.append("the backend did not wait for a replica")
@@ -94,7 +92,7 @@ def _describe_loss(run: Run, mode: str, unit: str, *, is_separate: bool) -> str:
         remarks.append("on the freshest replica, without a promotion")
     if is_separate:
         remarks.append(f"in a separate run on {result.time:%Y-%m-%d}")
-    loss = f"{result.lost:,} of {result.acknowledged:,}{unit} with {name}"
+    loss = f"{result.lost:,} of {result.acknowledged:,}{unit} with {kill_finding.name_mode_briefly(mode)}"
     return f"{loss} ({'; '.join(remarks)})" if remarks else loss
 
 
@@ -103,10 +101,6 @@ def _explain_missing_result(run: Run | None, mode: str) -> str:
     if run is None or run.audits().empty:
         return f'{start}, because that experiment has not run to its end; run it with `mode = "{mode}"`.'
     return f"{start}. {run.audits()['text'].iloc[-1]}"
-
-
-def _were_isolated(kills: Mapping[str, Run]) -> bool:
-    return all(map(kill_finding.find_isolation_s, kills.values()))
 
 
 def _describe_isolated_commits(runs: Mapping[str, Run]) -> list[str]:
