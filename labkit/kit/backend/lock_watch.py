@@ -21,10 +21,7 @@ FROM pg_stat_activity WHERE pid IN (
     SELECT held.pid FROM pg_locks held JOIN pg_locks awaited USING (database, relation)
     WHERE pg_is_in_recovery() AND held.granted AND NOT awaited.granted AND awaited.mode = 'AccessExclusiveLock'
         AND held.pid <> awaited.pid)"""
-# A transaction gets a transaction ID at its first write. The condition is checked in the statement that acts on it.
-_END_IDLE_READER = """
-SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_activity
-WHERE pid = %s AND state LIKE 'idle in transaction%%' AND backend_xid IS NULL"""
+_END_IDLE_READER = f"{sessions.END_READERS} AND pid = %s AND state LIKE 'idle in transaction%%'"
 _POLL_INTERVAL_S = 1.5  # longer than deadlock_timeout, after which autovacuum gives up its lock
 
 

@@ -24,10 +24,12 @@ IS_NO_TOOL = "application_name !~* '^(psql|pgcli|pgAdmin|DBeaver|DataGrip|Patron
 IDLE_IN_TRANSACTION = "idle in transaction"
 _BUSY_CLIENTS = f"""
 SELECT DISTINCT {CLIENT} FROM pg_stat_activity WHERE {_OTHER_SESSIONS} AND state_change > %s AND {IS_NO_TOOL}"""
-# A transaction gets a transaction ID at its first write.
-_END_IDLE_SESSIONS = f"""
-SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_activity
-WHERE {_OTHER_SESSIONS} AND state = ANY(%s) AND backend_xid IS NULL AND {CLIENT} = ANY(%s)"""
+END_READERS = "SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_activity WHERE backend_xid IS NULL"
+"""The start of a statement that ends sessions without an uncommitted write. Append further conditions with AND.
+
+A transaction gets a transaction ID at its first write. That is checked in the statement that acts on it.
+"""
+_END_IDLE_SESSIONS = f"{END_READERS} AND {_OTHER_SESSIONS} AND state = ANY(%s) AND {CLIENT} = ANY(%s)"
 POOL_USERS, _POOL_S = 16, 1.0
 _IDLE_SAMPLES, _IDLE_INTERVAL_S = 50, 0.02
 _IDLE_DEADLINE_S = 60.0
