@@ -26,9 +26,9 @@ _CANDIDATE_ENCODINGS = (
 def open_text(file: Path, encoding: str = "", *, verbatim: bool = False) -> Iterator[TextFile]:
     """Open a file or pipe, plain or compressed with gzip, bzip2, xz or zstd. Opening and reading both raise BadInput.
 
-    Unless `encoding` is given, chardet detects it in the first megabyte. Line breaks become `\\n`, and a line that
-    cannot be decoded is refused. `verbatim` is for a caller that decodes each line itself: carriage returns are kept,
-    and a file in a legacy encoding is read as UTF-8, with a surrogate for each invalid byte.
+    Without a byte order mark or `encoding`, chardet detects the encoding in the first megabyte. Line breaks become
+    `\\n`, and a line that cannot be decoded is refused. `verbatim` is for a caller that decodes each line itself:
+    carriage returns are kept, and a file in a legacy encoding is read as UTF-8, with surrogates for invalid bytes.
     """
     from xopen import xopen  # Most commands read no log.
 
@@ -62,12 +62,10 @@ def read_byte_order_mark(head: bytes) -> str:
 
 def _choose_encoding(head: bytes, given: str) -> str:
     """Return the encoding of a file that begins with `head`."""
-    if not given:
-        return _detect_encoding(head)
     # One encoding is given for all files of a command, but PowerShell or an editor may have converted some of them.
     if head.startswith(codecs.BOM_UTF8):
         return "utf-8"
-    return read_byte_order_mark(head) or given
+    return read_byte_order_mark(head) or given or _detect_encoding(head)
 
 
 def _detect_encoding(head: bytes) -> str:

@@ -300,6 +300,11 @@ def test_a_byte_order_mark_overrides_the_given_encoding(encoding):
     assert decode_log("Вход\n".encode(encoding), "cp1251") == ("Вход\n", "")
 
 
+def test_an_invalid_line_after_a_byte_order_mark_is_refused_instead_of_changing_the_guess():
+    with pytest.raises(labkit.BadInput, match="line 2"):
+        decode_log("Поиск анкет\n".encode("utf-8-sig") + b"caf\xe9\n")
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "cp1251"])
 def test_decoded_text_does_not_depend_on_the_chunk_size(monkeypatch, encoding):
     text = "plain\r\n" * 9 + "Поиск,Анкета\r\n" * 9 + "Поиск"
