@@ -29,7 +29,7 @@ from labkit.clusters.queries.tablespaces import TablespaceRefusingCursor
 from labkit.clusters.replication import disconnection, promotion, replay_blockers, topology
 from labkit.clusters.replication.replication_password import explain_password_on_timeout
 from labkit.clusters.replication.streaming_check import StreamingCheck
-from labkit.clusters.replication.topology import find_upstream as find_upstream
+from labkit.clusters.replication.topology import find_upstream
 from labkit.clusters.settings import reconfiguration
 from labkit.clusters.sql import Connection, Role, WalPosition
 from labkit.clusters.url import Url

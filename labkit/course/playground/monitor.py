@@ -18,7 +18,8 @@ import psycopg
 
 from labkit.analysis.animation import LostOrDivergedRows, ReaderStats, Tone, WriterStats
 from labkit.clusters import sql
-from labkit.clusters.node import Node, find_upstream
+from labkit.clusters.node import Node
+from labkit.clusters.replication.topology import find_upstream
 from labkit.course.playground import shop_workload
 from labkit.course.playground.cluster_control import ClusterControl
 from labkit.course.playground.cluster_state import AuditResult, ClusterState, ServerState
