@@ -21,7 +21,7 @@ _NAMES = (
 
 def render_index() -> list[str]:
     """Render the tables of further functions and classes, and of the exceptions."""
-    exceptions = sorted(name for name in labkit.__all__ if _is_exception(getattr(labkit, name)))
+    exceptions = sorted(name for name in vars(labkit)["__all__"] if _is_exception(getattr(labkit, name)))
     return [
         "For the arguments and columns of these names, use `help`, as in `help(labkit.frames.rounds)`. "
         "`help` also describes the rest of `labkit.__all__`, and the other helpers in `labkit.frames`, "
