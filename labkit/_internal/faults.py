@@ -1,9 +1,9 @@
 """The declarations of all faults. They need no server code, so analysis code and parameters can read them too.
 
-To add a fault, implement it in each provider's `control`, and add an entry to NODE_FAULTS, with a name of lowercase
-letters and hyphens. `Node.inject`, `failover`, `durability-matrix` and `managed-failover` then accept that name. The
-first entries set `under_manager=False` only because `managed-failover` has published other names for them.
-`clusters/fault_injection.py` executes the entries.
+To add a fault, implement it in each provider's `control` unless an existing action suffices, and add an entry to
+NODE_FAULTS, with a name of lowercase letters and hyphens. `Node.inject`, `failover`, `durability-matrix` and
+`managed-failover` then accept that name. The first entries set `under_manager=False` only because `managed-failover`
+has published other names for them. `clusters/fault_injection.py` executes the entries.
 """
 
 from collections.abc import Callable, Mapping

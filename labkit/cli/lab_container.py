@@ -32,7 +32,7 @@ _VOLUME = Path("/var/lib/labkit")
 _IMAGE_FILES = Path("/opt/lab")
 _ENGINE_SOCKET = Path("/var/run/docker.sock")
 _JUPYTER_PORT = 61888
-"""The port inside the container. It is unusual, because in `labkit.http` it hides a backend with the same port."""
+"""JupyterLab's port in the container. It is uncommon, because `labkit.http` cannot reach a backend on this port."""
 _DEFAULT_HOST_PORT = 8888
 _POLL_INTERVAL_S = 0.2
 _MAX_CONTAINERS = 100

@@ -1,4 +1,4 @@
-"""The registry of experiments, and of the other kinds of run whose code is in this package."""
+"""The registry of experiments, and of the kinds of run that `labkit.importers` creates."""
 
 import difflib
 import importlib

@@ -1,7 +1,7 @@
 """The built-in failover: detect a failed primary, choose a replica, fence, promote, and rejoin the old primary.
 
-`steps.py` runs a failover and `rules.py` holds its safety rules. The package also injects faults, and checks which rows
-have survived a failover.
+`steps.py` runs a failover, `rules.py` holds its safety rules, and `readback.py` checks which rows have survived.
+Faults are injected by `labkit.clusters.fault_injection`.
 """
 
 from typing import TYPE_CHECKING

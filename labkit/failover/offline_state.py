@@ -192,7 +192,7 @@ class _SyncHistoryParser:
         self._standbys_by_setting[name] = _count_required_standbys(name, value or "", self._replicas_needed)
 
     def finish_history(self) -> SyncReplicationHistory:
-        """Return the history after the last log entry."""
+        """Complete the history of synchronous replication settings, once the whole log is read, and return it."""
         history = self._history
         history.lacks_change_time = history.weaker_until == math.inf
         # The configuration files may require more standbys than the last value in the log, if the server never

@@ -1,4 +1,5 @@
-"""The kit: `labkit.up`, `down`, `cluster`, `seed`, `load_test`, `background_load` and `audit`.
+"""The kit: the public functions that start a cluster, load it and audit it, such as `labkit.up` and `load_test`.
 
-It also holds the code that measures a load, from which the experiments are built. Start reading at `load_tests.py`.
+Start reading at `load_tests.py`. `measuring/` and `parameters/` are shared with the experiments. `backend/` checks a
+user's own backend, `temporary/` holds `labkit.cluster()`, and `notebooks/` holds `labkit.collect`.
 """

@@ -1,7 +1,7 @@
 """Metrics of the servers, the host and the load generator, sampled during a run (once a second by default).
 
-Each probe reads one source, and `Sampler` polls the probes and stores their readings in the run. `wal_positions.py`
-records LSNs separately, at a higher rate.
+Each probe reads one source, and `Sampler` polls the probes and stores their readings in the run. Wait events have
+their own sampler, in `wait_events.py`.
 """
 
 from labkit.metrics.sampler import Sampler

@@ -48,7 +48,7 @@ def choose_lines(frame: pd.DataFrame, metric: MetricDefinition, hidden: Collecti
 
 
 def split_into_lines(rows: pd.DataFrame, metric: MetricDefinition, hidden: Collection[str] = ()) -> dict[str, Line]:
-    """Return the lines of one plot by name, given its rows of `select_series`."""
+    """Split one plot's rows from `select_series` into lines, keyed by each line's name."""
     x = rows["latency_ms" if metric.frame == "ecdf" else "second"].to_numpy(float)
     rounds = pd.factorize(rows["round"])[0] if "round" in rows else np.zeros(len(rows))
     names, order = rows["line"].to_numpy(), np.argsort(x, kind="stable")

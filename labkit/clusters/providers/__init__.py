@@ -1,6 +1,7 @@
-"""Providers of servers: embedded processes, Docker containers, and attached servers that already exist.
+"""Providers of servers: embedded processes, Docker containers, attached servers, and the user's Compose project.
 
-`get_provider` returns a provider by name. provider_metadata.py lists each provider's capabilities without loading it.
+`get_provider` returns one of the first three by name; `labkit.compose` opens a Compose project.
+provider_metadata.py lists each provider's capabilities without loading it.
 """
 
 from __future__ import annotations

@@ -88,7 +88,7 @@ class Overload:
     reason: str
     users: int
     can_be_allowed: bool = True
-    """False if `check_requests` may refuse the load, despite `allow_overload`."""
+    """Whether to suggest `allow_overload`; False if `check_requests` may refuse the load even with it."""
 
     def to_error(self, prefix: str = "") -> Declined:
         remedies = [_advise_users(self.users), *([_ALLOW_OVERLOAD] if self.can_be_allowed else [])]

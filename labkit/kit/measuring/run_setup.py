@@ -1,9 +1,10 @@
-"""The lifecycle that all experiments share: create the run directory, provide the servers, and clean up afterwards.
+"""Opens a run with its servers, for a load test, a recording or an experiment, and cleans up afterwards.
 
 open_run_and_cluster                     a new run on a cluster that may already exist and may be kept
 run_on_cluster_without_sigterm_handler   the same, for a run that the caller continues step by step
 run_on_cluster_with_generators           the same, with load generators that start while the servers do
 run_on_fresh_clusters                    a new or resumed run that recreates its cluster for every trial
+open_run_with_cluster_factory            the same, with the caller's own function to create a cluster
 run_on_existing_cluster                  a new run on servers that labkit neither starts nor stops
 """
 

@@ -1,6 +1,6 @@
 """A registry of the demos and playgrounds that are running in this process.
 
-An experiment stops them all before it starts, so that they do not take CPU time from the measurement.
+Every run stops them all before it starts, so that they do not take CPU time from the measurement.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The base class of all experiments' parameters, which parses and validates scalar values.
+"""The base class of the parameters of load tests and experiments, which parses and validates scalar values.
 
 A parameter has the same name and scalar value in a notebook's parameter cell, in `papermill -p name value`, in a YAML
 file, in `labkit run … -p name=value` and in run.json. It is parsed once into its field's type. parameter_types.py has

@@ -1,4 +1,4 @@
-"""The parameters that select an experiment's servers, and checks of replication modes and faults against them."""
+"""The parameters that select a run's servers, and checks of replication modes and faults against them."""
 
 import os
 from collections.abc import Iterable, Mapping, Sequence

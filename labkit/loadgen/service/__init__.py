@@ -1,4 +1,4 @@
-"""A typical HTTP service in front of a cluster: read endpoints, a connection pool per node, and Prometheus metrics.
+"""Extra: a typical HTTP service in front of a cluster, with read endpoints, connection pools and Prometheus metrics.
 
 `run_service(spec, log)` starts it in a separate process. That process imports little besides the web framework, the
 database driver and this package, because its resource use is measured and it must run in a minimal container image.

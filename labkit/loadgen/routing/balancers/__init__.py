@@ -1,4 +1,4 @@
-"""External load balancers (HAProxy, Envoy, PgBouncer, Pgpool-II) that labkit runs on loopback in front of a cluster.
+"""Extra: load balancers (HAProxy, Envoy, PgBouncer, Pgpool-II) that labkit runs on loopback in front of a cluster.
 
 Each module in supported/ declares one balancer with the types in spec.py. runner.py starts any of them.
 """
