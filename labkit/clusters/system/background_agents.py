@@ -78,13 +78,16 @@ class BackgroundAgent:
                 record |= {"pid": pid, "created": _read_start_time(psutil.Process(pid))}
                 files.write_atomically(self.launch_record_file, json.dumps(record), mode=0o600)
 
-    def relaunch(self) -> None:
-        """Start the program with its last command line, unless it is running. Raises ClusterError if it never ran."""
+    def relaunch(self, command: Sequence[str] = ()) -> None:
+        """Start the program as it was last started, unless it is running. `command` replaces its command line.
+
+        Raises ClusterError if it never ran.
+        """
         try:
             record = json.loads(self.launch_record_file.read_text(encoding="utf-8"))
         except FileNotFoundError:
             raise ClusterError("the agent was never started", node=self.name) from None
-        self.start(record["command"], ServerAccount(**record["account"]), record["environment"])
+        self.start(command or record["command"], ServerAccount(**record["account"]), record["environment"])
 
     def process(self) -> psutil.Process | None:
         """Return the agent's process, paused or not; None if it is not running."""

@@ -50,18 +50,23 @@ class BuiltinCluster(ManagedCluster):
         """Start the watcher unless it is already running. Raises ClusterError."""
         self.watcher.folder.mkdir(exist_ok=True)
         (self.watcher.folder / STATUS_FILE).unlink(missing_ok=True)
-        self.start_dcs()
-
-    def start_dcs(self) -> None:
-        """Start the watcher with a new command line, because that of an earlier release may name a moved module."""
         inherited = {
             name: os.environ[name] for name in ("LABKIT_PG_USER", paths.CLUSTERS_VARIABLE) if name in os.environ
         }
-        command = [sys.executable, "-P", "-m", "labkit.managers.builtin", self.name]
         # Run the watcher as the current user, not the servers' user: it must kill the servers and read their passwords.
         self.watcher.start(
-            command, server_account.get_current_account(), inherited | {"LABKIT_DATA": str(paths.data_folder())}
+            self._watcher_command,
+            server_account.get_current_account(),
+            inherited | {"LABKIT_DATA": str(paths.data_folder())},
         )
+
+    def start_dcs(self) -> None:
+        """Restart the watcher with today's command line, because that of an earlier release may name a moved module."""
+        self.watcher.relaunch(self._watcher_command)
+
+    @property
+    def _watcher_command(self) -> list[str]:
+        return [sys.executable, "-P", "-m", "labkit.managers.builtin", self.name]
 
     # --- status -----------------------------------------------------------------------------------------------------
 
