@@ -134,6 +134,8 @@ def _run_trial(
         except (ClusterError, LoadError) as error:
             if worker.ended or attempt == _MAX_ATTEMPTS or (trial is not None and trial.fault_timing):
                 raise
+            if not worker.generators.are_workers_alive():  # Another attempt would use the same dead pool.
+                raise
             run.record_event(events.TrialSetupFailed(block=number, reason=str(error)))
             run._delete_unfinished_block_files(number)
             worker.cluster = None

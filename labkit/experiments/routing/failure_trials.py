@@ -79,7 +79,7 @@ def run_trial(
         try:
             _attempt_trial(reads, routes, active, failure, number, p)
         except _LoadStartFailed as error:
-            if attempt == _ATTEMPTS:
+            if attempt == _ATTEMPTS or not reads.generators.are_workers_alive():
                 raise error.cause from None
             reads.run.record_event(TrialSetupFailed(block=len(reads.run.blocks), reason=str(error.cause)))
         else:

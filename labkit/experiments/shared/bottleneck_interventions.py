@@ -140,10 +140,14 @@ def _run_intervention_rounds(
                 if name == "CPU limit doubled"
                 else contextlib.nullcontext(short_block)
             )
-            # If this measurement fails, skip it. Failing the whole run would lose the results of its main rounds.
-            with contextlib.suppress(LoadError), block_context as block:
-                runner = dataclasses.replace(reads, generators=generators).with_fixed_warmup(_WARMUP_SHARE * slot_s)
-                run_block(runner, block)
+            runner = dataclasses.replace(reads, generators=generators).with_fixed_warmup(_WARMUP_SHARE * slot_s)
+            try:
+                with block_context as block:
+                    run_block(runner, block)
+            except LoadError:
+                # Skip a failed measurement, which the main rounds do not need. A dead generator would fail all others.
+                if not generators.are_workers_alive():
+                    raise
 
 
 def _plan_applicable_interventions(

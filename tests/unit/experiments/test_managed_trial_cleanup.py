@@ -33,16 +33,15 @@ def run(tmp_path: Path) -> Run:
     return RunStore(tmp_path).create(P.experiment, P.as_dict())
 
 
-def a_lane() -> TrialWorker:
-    nothing: Any = None
-    return TrialWorker("managed", nothing)
+def a_lane(is_alive=True) -> TrialWorker:
+    return TrialWorker("managed", SimpleNamespace(are_workers_alive=lambda: is_alive))
 
 
-@pytest.mark.parametrize(("ended", "attempts"), [(False, 3), (True, 1)])
-def test_failed_cluster_setup_is_retried_unless_its_parallel_worker_has_ended(
-    run: Run, ended: bool, attempts: int
+@pytest.mark.parametrize(("ended", "is_alive", "attempts"), [(False, True, 3), (True, True, 1), (False, False, 1)])
+def test_failed_cluster_setup_is_retried_unless_its_parallel_worker_or_generator_has_ended(
+    run: Run, ended: bool, is_alive: bool, attempts: int
 ) -> None:
-    lane, recreate = a_lane(), FailingRecreate()
+    lane, recreate = a_lane(is_alive), FailingRecreate()
     lane.ended = ended
     with pytest.raises(ClusterError, match="to be healthy"):
         runner._run_trial(P, 0, P.combinations[0], run, lane, recreate)

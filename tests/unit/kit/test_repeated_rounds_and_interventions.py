@@ -41,6 +41,7 @@ class FakeLab:
         self.seconds = 0.0
         bar = SimpleNamespace(add_to_total=lambda _: None)
         self.generators = SimpleNamespace(shards=1, is_local=True, uses_external_generator=False)
+        self.generators.are_workers_alive = lambda: True
         nothing = lambda: None  # noqa: E731
         sampler = SimpleNamespace(sample_now=nothing, sample_between_loads=nothing, cpu_counters=lambda: self)
         self.reads = PreparedLoad(
@@ -103,7 +104,7 @@ class Limited:
 def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeLab:
     @contextlib.contextmanager
     def started(processes: int) -> Iterator[Any]:
-        yield SimpleNamespace(shards=processes, pids=[4711])
+        yield SimpleNamespace(shards=processes, pids=[4711], are_workers_alive=lambda: True)
 
     monkeypatch.setattr(bottleneck_interventions, "GeneratorPool", started)
     monkeypatch.setattr("psutil.cpu_count", lambda: 2)
@@ -252,3 +253,10 @@ def test_failed_bottleneck_probe_does_not_fail_the_run(lab: FakeLab) -> None:
     lab.refused = lambda cell: cell.intervention == "one load generator more"
     blocks = intervention_blocks(lab, plan_of())
     assert {b.intervention for b in blocks} == {"nothing", "connections doubled", "users halved"}
+
+
+def test_generator_that_dies_in_a_bottleneck_probe_ends_the_run(lab):
+    lab.refused = lambda cell: cell.intervention == "connections doubled"
+    lab.generators.are_workers_alive = lambda: False
+    with pytest.raises(LoadError):
+        intervention_blocks(lab, plan_of())
