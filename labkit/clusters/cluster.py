@@ -480,7 +480,7 @@ class Cluster:
         return self._network
 
     # --- which node is primary --------------------------------------------------------------------------------------
-    # The methods below import ha.failover themselves, because that package imports this module.
+    # The methods below import labkit.failover themselves, because that package imports this module.
 
     def failover(
         self,

@@ -1,5 +1,6 @@
 """The Python interface: function signatures, class members, and the names that notebooks import."""
 
+import annotationlib
 import ast
 import contextlib
 import functools
@@ -82,7 +83,11 @@ def _of_instances(kind: Any) -> set[str]:
     """List the instance attributes of a class: its fields, and those that `__init__` sets."""
     found: set[str] = set()
     for owner in _own(kind) if inspect.isclass(kind) else []:
-        found |= {name for name in vars(owner).get("__annotations__", {}) if not name.startswith("_")}
+        found |= {
+            name
+            for name in annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
+            if not name.startswith("_")
+        }
         if "__init__" in vars(owner) and not hasattr(owner, "__dataclass_fields__"):
             code = ast.parse(textwrap.dedent(inspect.getsource(owner.__init__)))
             found |= {
