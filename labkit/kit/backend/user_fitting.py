@@ -41,7 +41,7 @@ def fit_users(
     duration_s: float = 20,
     allow_overload: bool = False,
 ) -> int:
-    """Probe a backend with each read, and return a number of virtual users with which none times out or fails.
+    """Probe a backend with each read, and return a number of virtual users with which at most 1 % time out or fail.
 
         users = labkit.fit_users(stack, [backend.get_user, backend.search])
 
