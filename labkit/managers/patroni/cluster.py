@@ -40,7 +40,8 @@ from labkit.managers.patroni.http import HttpStatusError, NoHttpResponse, reques
 
 _CONFIGURE_TIMEOUT_S = 30.0
 _START_TIMEOUT_S = 60.0
-_LEADER_ROLES = ("leader", "standby_leader")
+_LEADER_ROLES = ("leader", "standby_leader", "promoted")
+"""The roles of the member that holds the leader lock. Patroni 5 reports `promoted` until it sees the promotion end."""
 
 _LOCK_OWNER = re.compile(r"INFO: Lock owner: (\S+); I am (\S+)")
 _LEADER_RACE = ("INFO: Got response from ", "WARNING: Request failed to ")

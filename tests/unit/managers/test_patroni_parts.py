@@ -253,3 +253,8 @@ def test_cluster_is_healthy_only_when_ready_for_a_failover(
     found = cluster.find_health_problem(members, config, ["pg1", "pg2", "pg3"], "pg1", ["pg2", "pg3"], 2)
     assert lacks in found
     assert bool(found) == bool(lacks)
+
+
+def test_member_that_patroni_5_reports_as_promoted_is_the_leader():
+    members = [a_member("pg1", "promoted", state="running"), a_member("pg2")]
+    assert cluster.find_health_problem(members, {}, ["pg1", "pg2"], "pg1", ["pg2"], 2) == ""
