@@ -1,6 +1,7 @@
 """The round-robin mutex: the measured cost of a pick, and the cost needed to explain the original report."""
 
 from pathlib import Path
+from statistics import median
 from typing import get_args
 
 import pytest
@@ -25,7 +26,9 @@ def timed(policy: Policy, pick_ns: float, threads: int = 1) -> NodeSelectionTimi
 
 def test_every_balancing_policy_is_timed_with_one_thread_and_with_several(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(policy_benchmark, "_CONTENDED_NS", 200_000)
-    found = {(cost.policy, cost.threads): min(cost.pick_ns) for cost in policy_benchmark.measure_node_selection_costs()}
+    costs = policy_benchmark.measure_node_selection_costs()
+    # The report uses the median too. A single batch can show no CPU time at all.
+    found = {(cost.policy, cost.threads): median(cost.pick_ns) for cost in costs}
     assert set(found) == {(name, threads) for name in get_args(Policy) for threads in (1, policy_benchmark.THREADS)}
     assert 0 < found["round-robin", 1] < found["round-robin-locked", 1] < 100_000
 
