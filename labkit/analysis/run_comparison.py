@@ -66,11 +66,11 @@ class CompareFunction:
     failover runs do, the two arms are compared even if they differ. Otherwise a warning names the arms that a run
     lacks.
 
-    Runs are repetitions only if their script text and every option that shapes the load are equal. The duration, the
-    seed and an option that the workload does not use may differ. If the baseline or the candidate mixes values, as a
-    concurrency sweep does, each value that both have gets its own row, given in the column checksum or in that of the
-    option, such as vus or define. Otherwise the two may differ in these, and one script is compared with another. A
-    warning names any difference in server settings among repetitions.
+    Runs are repetitions only if their script text and every option that shapes the load are equal
+    (docs/statistics.md#repetitions). If the baseline or the candidate mixes values, as a concurrency sweep does, each
+    value that both have gets its own row, given in the column checksum or in that of the option, such as vus or define.
+    Otherwise the two may differ in these, and one script is compared with another. A warning names any difference in
+    server settings among repetitions.
 
     Columns:
         workload, arm: str.

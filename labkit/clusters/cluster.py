@@ -505,8 +505,8 @@ class Cluster:
         changed, if synchronous commits may be lost, another replica has more WAL than `to`, or more than 16 MiB of WAL
         would be lost. Pass `accept_data_loss=True` to promote anyway.
 
-        If fewer replicas remain than synchronous_standby_names requires, labkit lowers the required number and logs a
-        warning. `rejoin` raises the number again.
+        If too few replicas remain, labkit lowers the number in synchronous_standby_names until `rejoin`, with a
+        warning.
 
         With `fence=False` the old primary is left as it is. If it comes back, the cluster has two primaries until you
         call `rejoin` for one of them. If it is still running, it can keep committing, so `lost_commits` is None.

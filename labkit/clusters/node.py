@@ -179,8 +179,8 @@ class Node:
         SET of a setting.
 
         `params` may hold NumPy integers, and `query` may be the output of `pg_dump -s`. Notices and warnings are
-        printed to stderr. A `numeric` becomes an int or a float, integers with a NULL have the dtype `Int64`, and LSNs
-        sort as LSNs. Raises ClusterError with the server's message.
+        printed to stderr. Integers with a NULL have the dtype `Int64`; docs/python.md#sql lists other types. Raises
+        ClusterError with the server's message.
         """
         from labkit.clusters.queries.query_results import query_to_frame  # imported late, because it loads pandas
 

@@ -33,12 +33,11 @@ def run(
         run = labkit.run("failover", mode="ANY 1")
         assert run.passed, run.problem
 
-    The experiments and their parameters are the same as for the command `labkit run`. `name` may also be a set of
-    parameters, such as `labkit.Failover(mode="ANY 1")`. With `run_id`, nothing is executed and that recorded run is
-    returned. `quick=True` runs the short version. `executor` runs the load generators elsewhere, if the experiment
-    supports it: see docs/load.md.
-    `label` names the run, and `note` is stored with it. `expect` takes thresholds; RunError is raised unless all held,
-    or with `strict=False` if one is broken.
+    The experiments and their parameters are those of the command `labkit run`. `name` may also be a set of parameters,
+    such as `labkit.Failover(mode="ANY 1")`. With `run_id`, nothing is executed and that recorded run is returned.
+    `quick=True` runs the short version. `executor` runs the load generators elsewhere, if the experiment supports it:
+    see docs/load.md. `label` names the run, and `note` is stored with it. `expect` takes thresholds; RunError is raised
+    unless all held, or with `strict=False` if one is broken.
 
     Raises BadInput, listing every problem, before anything starts, and another LabkitError if the run cannot finish. A
     run that finishes but does not pass is returned, unless `fail_if` is given here: see `verdicts`.

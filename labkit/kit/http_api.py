@@ -145,7 +145,10 @@ def _check_login_options(token: object, scheme: object, cookies: object) -> None
 
 @dataclass(eq=False, repr=False)
 class HttpApi:
-    """An HTTP API and the headers of all its requests; from `labkit.http`."""
+    """An HTTP API and the headers of all its requests; from `labkit.http`.
+
+    `put`, `patch` and `delete` describe requests with the arguments of `get`.
+    """
 
     origin: Origin
     _path_prefix: str

@@ -43,7 +43,7 @@ class BaseJob:
     def finish(self) -> None:
         """Release the lab's cluster. Raises RunError if a run since `start_lab` meets the parameter `fail_if`.
 
-        In a papermill job, `fail_if` defaults to "invalid", or with lab 4's `allow_overload` to "never".
+        docs/papermill.md#fail-a-job-on-an-invalid-run gives the default of `fail_if`.
         """
         if reserved := RESERVATIONS.pop(self._key, None):
             reserved.release()

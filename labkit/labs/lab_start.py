@@ -41,9 +41,9 @@ def start_lab(number: int, *, revision: int | None = None) -> BaseJob:
 
         job = labkit.start_lab(3, revision=1)
 
-    The parameters are the caller's global variables. While the cluster is reserved, a second execution of the lab
-    fails, or waits for $LABKIT_WAIT_S seconds. If a batch job ends without `job.finish()`, the servers that it started
-    are deleted. If an interactive kernel does, they stop.
+    The parameters are the caller's global variables. A second execution of the lab fails or waits
+    (docs/papermill.md#schedule-jobs). If a batch job ends without `job.finish()`, the servers that it started are
+    deleted. If an interactive kernel does, they stop.
 
     `revision` is the version of this copy of the lab, so leave it as it is.
 

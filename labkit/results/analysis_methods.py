@@ -163,8 +163,8 @@ class AnalysisMixin:
         load1, runnable, host_cpu_percent (of all cores): float, measured on the host. runnable is too low under load.
         node_load: float, the mean number of the node's tasks that were running or waiting for a core.
 
-        In a comparison in turns, memory_bytes and connections are read once for each arm, while only that arm is
-        connected. Without that reading, as for HTTP backends, they can include the other arms' idle connections.
+        In turns, memory_bytes and connections can include the other arms' idle connections, unless each arm had its own
+        reading (docs/statistics.md#memory-and-connections).
 
         A value that was not measured is NaN, and `labkit.frames.not_measured(run)` has the reason. The frame is empty,
         with a warning, for a run without samples. Raises RunUnreadable if a file is damaged.
@@ -195,8 +195,8 @@ class AnalysisMixin:
         """Return what the servers logged during the load: one row per entry, with second, node, level and message.
 
         `second` is on the time axis of `per_second()`, and negative in the warm-up. A run of several workloads or arms
-        also has these two columns. Messages are as in `Node.log`, but without the values of rows, keys and parameters,
-        and the literals of statements. Warns if a log is truncated or was not recorded, as on attached servers.
+        also has these two columns. Messages are as in `Node.log`, but without users' values
+        (docs/security.md#share-a-run). Warns if a log is truncated or was not recorded, as on attached servers.
         """
         from labkit.analysis.run_methods import tabulate_log
 
@@ -226,8 +226,7 @@ class AnalysisMixin:
 
             run.plot(["throughput", "errors"])
 
-        The arguments are those of `labkit.plots.side_by_side`. A run of several workloads or arms
-        has a column for each, unless `workload=` and `arm=` select one. `request=` selects one request of a mix.
+        The arguments are those of `labkit.plots.side_by_side`. `selection` takes its `workload`, `arm` and `request`.
         """
         from labkit.analysis.matplotlib_plots.over_time import side_by_side
 

@@ -22,7 +22,7 @@ RunReference = Run | str | Path
 def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -> Run:
     """Open a recorded run by label, id, unique part of an id, directory, `latest` or `<experiment>/latest`.
 
-    A Run is returned unchanged. If several runs share the label, the newest is opened.
+    A Run is returned unchanged, and a label means its newest run.
 
     `latest` is the newest run that is readable and has measured something; a warning is logged if a newer one is
     skipped. If no run qualifies, it is the newest run. With `experiment`, only that experiment's runs count.

@@ -30,7 +30,7 @@ def cpu_shares(runs: RunsByTitle, *, figsize: FigureSize = None) -> Figure:
     `runs` is as in `plots.side_by_side`, and `figsize` is the width and height in inches. A bar is as long as the
     machine has cores. It shows each node and busy container, the load generator, Docker's proxy, everything else, and
     idle time. Its label names any CPU quota. With Docker Desktop, the cores are those of the virtual machine, outside
-    which the load generator runs. `frames.saturation` names each load's limit. Raises BadInput if a run has no load.
+    which the load generator runs. Raises BadInput if a run has no load.
     """
     chart = build_cpu_shares_chart(runs)
     legend_rows = math.ceil(len({part.name for bar in chart.bars for part in bar.parts}) / _LEGEND_COLUMNS)

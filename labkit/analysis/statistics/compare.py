@@ -187,8 +187,8 @@ def arms(run: Run | str, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     If throughput was compared in separate turns, the whole row of requests_per_s comes from those turns. A workload
     that was measured only in separate turns has no other metric.
 
-    Imported arms whose rounds differ in number or length are compared over all their requests, without pairing. Then n
-    is the smaller number of rounds, and max_ms and errors have no limits.
+    For unpaired imports (docs/statistics.md#unpaired-imports), n is the smaller number of rounds, and max_ms and errors
+    have no limits.
     """
     run, metrics = run_selection.open_run(run), [metrics] if isinstance(metrics, str) else metrics
     if unknown := [metric for metric in metrics if metric not in METRICS]:

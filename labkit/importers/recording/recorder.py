@@ -99,7 +99,7 @@ def record(
 class Recording(BackgroundRun):
     """A recording of a cluster; from `labkit.record`.
 
-    Use it in a with-block, or call `start()` in one notebook cell and `stop()` in a later one.
+    Use it in a with-block, or with `start()`, `stop()` and `run`, like a `BackgroundLoad`.
     """
 
     _noun, _created_by, _error_class = "recording", "labkit.record", RunError

@@ -38,8 +38,7 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str | float] | None = N
     The cluster has its own name and ports. It is deleted at the end, even if this process is killed. `settings` are
     PostgreSQL settings for every node. Unlike `labkit.up()`, it has shared_buffers = 32MB by default.
 
-    Raises BadInput for invalid arguments, ClusterError if the cluster cannot be started, or ProviderUnavailable if this
-    machine cannot run servers.
+    Raises the same errors as `labkit.up`.
     """
     name, all_settings = disposable_clusters.make_temporary_cluster_name(), DEFAULT_SETTINGS | dict(settings or {})
     startup_checks.check_spec(ClusterSpec(name, replicas, settings=all_settings))

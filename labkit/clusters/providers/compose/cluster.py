@@ -253,8 +253,8 @@ class ComposeCluster(Cluster):
             new = stack.failover()
 
         Fencing kills the old primary and creates standby.signal in its data directory, so that it can restart only as a
-        read-only server. No data is deleted or rewound. If the new primary's pg_hba.conf refuses a replica, it gets the
-        old primary's replication lines, unless the file is mounted from your folder. `undo_failover` goes back.
+        read-only server. No data is deleted or rewound. The new primary's pg_hba.conf may get the old one's replication
+        lines (docs/own_stack_reference.md#failover). `undo_failover` goes back.
 
         If an HA manager such as Patroni runs the cluster, this only waits until the manager has promoted a node, and
         returns that node. `lost_commits` is then None, and `to` is refused.
@@ -293,9 +293,9 @@ class ComposeCluster(Cluster):
 
         This replaces the data of the other nodes with a base backup of the old primary, and so discards everything that
         was written on the promoted node. The old primary's data is never replaced, nor is that of a node that an
-        earlier failover left behind. If the undo is interrupted, a second call completes it, also from another process.
-        A call after a complete undo changes nothing. `deadline_s` limits each wait for a server.
-        The undo also restores the synchronous replication settings that a block of `keep_settings` has changed.
+        earlier failover left behind. A second call, also from another process, completes an interrupted undo, and
+        otherwise changes nothing. `deadline_s` limits each wait for a server. The undo also restores the synchronous
+        replication settings that a block of `keep_settings` has changed.
 
         Without `discard_writes=True`, raises Declined, which names the future primary and the moment after which writes
         are discarded. Also raises Declined under an HA manager, if labkit has not failed this stack over, or if the

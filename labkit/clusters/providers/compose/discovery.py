@@ -65,9 +65,9 @@ def compose(
     If labkit runs in a container, that container joins the servers' network until `stack.close()` or Python's exit.
     The folder may then be a path of the host.
 
-    The nodes have their service names, and include servers that are down. Raises BadInput, which lists what was found
-    and names the argument to pass, if the project, cluster, login or database is unclear. Raises ClusterError if no
-    server responds, and ProviderUnavailable without Docker.
+    The nodes include servers that are down. Raises BadInput, which lists what was found and names the argument to pass,
+    if the project, cluster, login or database is unclear. Raises ClusterError if no server responds, and
+    ProviderUnavailable without Docker.
     """
     refuse_import_on_windows(__name__)
     _check_arguments(project, database=database, user=user, password=password, service=service)
