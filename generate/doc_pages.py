@@ -71,13 +71,14 @@ def _tabulate_balancers() -> str:
 
 
 def _tabulate_metrics() -> str:
+    all_providers = {provider for metric in PLOT_METRICS.values() for provider in metric.providers}
     rows = [
         (
             f"`{key}`",
             ", ".join(filter(None, (metric.title, metric.unit))),
             ", ".join(f"`{column}`" for column in metric.columns),
             f"`{metric.wide}`" if metric.wide else "",
-            ", ".join(metric.providers),
+            "all" if set(metric.providers) == all_providers else ", ".join(metric.providers),
         )
         for key, metric in PLOT_METRICS.items()
     ]
