@@ -52,6 +52,7 @@ if TYPE_CHECKING:
 
 SAMPLE_PHRASE = "a sample run that comes with labkit"
 _RESERVE_BYTES = 128 * 1024
+_TURN_SAVE_INTERVAL_S = 5.0  # a killed process loses the turns of at most this time
 
 
 class Run(AnalysisMixin):
@@ -65,7 +66,7 @@ class Run(AnalysisMixin):
     def __init__(self, path: Path, record: RunRecord[Any]) -> None:
         self.path, self.record, self.tables = path, record, RunTables(path, record)
         self._file, self._log = RunRecordWriter(path / layout.RECORD, record), EventLog(path / layout.EVENTS, record)
-        self._is_announced = False
+        self._is_announced, self._written_at_s = False, time.monotonic()
         self._live_texts: dict[tuple[str, str], str] = {}  # the printed failures by arm and SQLSTATE; never stored
         self._lock = threading.RLock()  # several threads may execute blocks of the same run
 
@@ -173,6 +174,19 @@ class Run(AnalysisMixin):
         Raises TypeError if an argument is not a block of this experiment, or has a field that its type does not
         declare.
         """
+        self._add_blocks(blocks)
+        self._write_record()
+
+    def _record_turn(self, turn: Block) -> None:
+        """Add a turn like `record_blocks`, but rewrite run.json only every few seconds, because the next turn waits.
+
+        Any other change of the run, such as its status after an interrupt, saves the turns too.
+        """
+        self._add_blocks([turn])
+        if time.monotonic() - self._written_at_s >= _TURN_SAVE_INTERVAL_S:
+            self._write_record()
+
+    def _add_blocks(self, blocks: Sequence[Block]) -> None:
         for block in blocks:
             if not isinstance(block, BLOCK_CLASSES.get(self.experiment, Block)):
                 raise TypeError(f"{type(block).__name__} is not a block of {self.experiment}")
@@ -189,7 +203,6 @@ class Run(AnalysisMixin):
                 )
             recorded[index : index + 1] = [block]
         self._update_digests()
-        self._write_record()
 
     def set_status(self, status: Status, problem: str | None = None) -> None:
         """Set the run's status; `problem` says why a run failed."""
@@ -213,6 +226,7 @@ class Run(AnalysisMixin):
     def _write_record(self) -> None:
         with self._lock:
             self._file.write()
+            self._written_at_s = time.monotonic()
 
     @contextlib.contextmanager
     def hold_lock(self) -> Iterator[None]:

@@ -243,13 +243,16 @@ class BlockRunner:
     ) -> list[LoadStats]:
         if cell.batch is None:
             return self.generators.run_sharded_load(spec, progress.show, progress.on_start, progress.on_warmup_end)
-        turn = Turn(cell, spec, self.shards_in_turns)
+        turn = Turn.from_load(cell, self.shards_in_turns, spec)
         return self.generators.run_on_each_worker(run_turn, turn, progress.show, progress.on_turn_start)
 
     def _record_block(self, spec: LoadSpec, cell: BlockSchedulePosition, shards: Sequence[LoadStats]) -> LoadBlock:
         extra = {} if self.widened_by == 1 else {"widened_by": self.widened_by}
         block = build_block_record(self.run, spec, cell, shards, **extra)
-        self.run.record_blocks(block)
+        if cell.batch is None:
+            self.run.record_blocks(block)
+        else:
+            self.run._record_turn(block)
         _print_unstored_failures(self.run, cell.arm, shards)
         return block
 

@@ -52,6 +52,7 @@ from labkit.results.client_write_log import WriteLogCost
 from labkit.results.schema import CLIENT_TIMEOUT_SQLSTATES, LoadStats
 
 _TICK_NS = 10_000_000
+_FIRST_POLL_NS = 1_000_000
 _LONG_TIMEOUT_NS = 5_000_000_000  # a request timeout of at least this length is checked only every 100 ms
 _STOP_GRACE_NS = 1_000_000_000  # a load that is stopped early waits this long for its outstanding requests
 # A request hangs if it has waited for the grace period, and for this many times the usual service time of its script.
@@ -246,8 +247,11 @@ class LoadEngine:
         self._set_measured_part(shared.agreed_ns or latest_ns)
 
     def _run_while(self, condition: Callable[[], bool], until: int) -> None:
+        """Run the load while `condition` holds. Check it often at first, because most such waits are brief."""
+        step_ns = _FIRST_POLL_NS
         while not self._stopped and (now := time.monotonic_ns()) < until and condition():
-            self._loop(until=min(now + 2 * _TICK_NS, until))  # long enough to include a tick
+            self._loop(until=min(now + step_ns, until))
+            step_ns = min(2 * step_ns, 2 * _TICK_NS)  # long enough to include a tick
 
     def _has_requests_older_than(self, time_ns: int) -> bool:
         return any(

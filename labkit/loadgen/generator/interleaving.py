@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple, cast
+from typing import NamedTuple, Self, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -79,15 +79,31 @@ class ArmLoads:
 
 @dataclass(frozen=True)
 class Turn:
-    """One turn of a connected arm. The warm-up of `load` is the turn's lead-in."""
+    """One turn of a connected arm: the fields of its `LoadSpec` that differ between turns. `warmup_s` is the lead-in.
+
+    The workers already have the rest. A workload of a million users has 16 MB of keys, too much to send for each turn.
+    """
 
     cell: BlockSchedulePosition
-    load: LoadSpec
-    shards: int = 1
+    shards: int
+    block: int
+    warmup_s: float
+    duration_s: float
+    part: Path
+    stop_file: Path | None
+    live_file: Path | None
+    extra_table_file: Path | None
 
-    @property
-    def stop_file(self) -> Path | None:
-        return self.load.stop_file
+    @classmethod
+    def from_load(cls, cell: BlockSchedulePosition, shards: int, load: LoadSpec) -> Self:
+        return cls(cell, shards, **{name: getattr(load, name) for name in _LOAD_FIELDS_OF_TURN})
+
+    def apply_to(self, load: LoadSpec) -> LoadSpec:
+        """Return an arm's load with the times and files of this turn."""
+        return dataclasses.replace(load, **{name: getattr(self, name) for name in _LOAD_FIELDS_OF_TURN})
+
+
+_LOAD_FIELDS_OF_TURN = {field.name for field in dataclasses.fields(Turn)} - {"cell", "shards"}
 
 
 class _ResumableEngine(LoadEngine):
@@ -129,11 +145,11 @@ class _ResumableEngine(LoadEngine):
             service_s = min(service_s, max(mean_s, _find_slow_service_time_s(probed_ns)))
             if service_s <= MAX_SERVICE_TIME_S or stats.interrupted or time.monotonic() > until:
                 break
-        if service_s <= MAX_SERVICE_TIME_S:
-            # All users started at once on cold connections. Serve each twice, so that no turn inherits their waits.
-            settling_s = min(2 * service_s * spec.arrivals.users / busy_connections, spec.timeout_s)
-            missing_s = (requests - len(probed_ns)) * service_s / busy_connections
-            duration_s = max(settling_s, min(missing_s, spec.duration_s / 2, _MAX_PROBING_S))
+        # All users started at once on cold connections. Serve each twice, so that no turn inherits their waits.
+        settling_s = min((2 * spec.arrivals.users - len(probed_ns)) * service_s / busy_connections, spec.timeout_s)
+        missing_s = (requests - len(probed_ns)) * service_s / busy_connections
+        duration_s = max(settling_s, min(missing_s, spec.duration_s / 2, _MAX_PROBING_S))
+        if service_s <= MAX_SERVICE_TIME_S and duration_s > 0:
             settling = dataclasses.replace(spec, warmup_s=0.0, duration_s=duration_s)
             self.run_turn(settling, recorder := _create_discarding_recorder(settling), should_stop)
             probed_ns = np.concatenate([probed_ns, _take_service_times_ns(recorder)])
@@ -316,6 +332,8 @@ class _BackendEngine(_ResumableEngine):
 
 _engines: dict[str, _ResumableEngine] = {}
 """The connected arms of this generator process."""
+_loads: dict[str, LoadSpec] = {}
+"""The load of each connected arm, before it is split into shards."""
 
 
 def connect_arms(arms: ArmLoads, worker: LocalWorker) -> dict[str, ArmPace] | None:
@@ -325,7 +343,7 @@ def connect_arms(arms: ArmLoads, worker: LocalWorker) -> dict[str, ArmPace] | No
         return None
     for arm, load in arms.loads.items():
         engine_class = _BackendEngine if isinstance(load.workload, ApiWorkload) else _ResumableEngine
-        _engines[arm] = engine_class(load.split(arms.shards)[worker.index])
+        _loads[arm], _engines[arm] = load, engine_class(load.split(arms.shards)[worker.index])
         _engines[arm].connect()
     paces = {}
     with records.disable_garbage_collection():
@@ -341,7 +359,8 @@ def run_turn(turn: Turn, worker: LocalWorker) -> LoadStats | None:
     if worker.index >= turn.shards:
         worker.wait_for_others()
         return None
-    load, should_stop = turn.load.split(turn.shards)[worker.index], make_stop_check(turn.stop_file)
+    load = turn.apply_to(_loads[turn.cell.arm]).split(turn.shards)[worker.index]
+    should_stop = make_stop_check(turn.stop_file)
     with records.open_recorder(load) as recorder, records.disable_garbage_collection():
         engine = _engines[turn.cell.arm]
         engine.prepare_turn(turn.cell)
@@ -352,6 +371,7 @@ def disconnect_arms(arms: ArmLoads, worker: LocalWorker) -> None:
     """Close a worker's connections of the arms."""
     worker.wait_for_others()
     for arm in arms.loads.keys() & _engines.keys():
+        del _loads[arm]
         _engines.pop(arm).close()
 
 

@@ -31,6 +31,8 @@ _stall: SharedStall | None = None
 _worker_index = 0
 _BARRIER_TIMEOUT_S = 60.0
 _START_DELAY_NS = 20_000_000  # the time allowed for all workers to wake up from the barrier
+_TURN_START_DELAY_NS = 5_000_000  # less, because a worker that wakes late for a turn still measures the same period
+_start_delay_ns = _START_DELAY_NS  # of the current wait; the barrier's action takes no argument
 
 
 @dataclass(frozen=True)
@@ -52,7 +54,7 @@ class LocalWorker:
 
     def wait_for_others(self, extra_timeout_s: float = 0.0) -> int:
         """Wait until all workers call this, and return a common start time; 0 if there is no other worker."""
-        return _wait_at_barrier(extra_timeout_s) if self.count > 1 else 0
+        return _wait_at_barrier(extra_timeout_s, _TURN_START_DELAY_NS) if self.count > 1 else 0
 
     @property
     def count(self) -> int:
@@ -115,7 +117,7 @@ def _exit_with_parent() -> None:
 
 def set_start_time() -> None:
     """Set the common start time. The last worker to reach the barrier calls this."""
-    publish_start_time(time.monotonic_ns() + _START_DELAY_NS)
+    publish_start_time(time.monotonic_ns() + _start_delay_ns)
 
 
 def publish_start_time(start_ns: int) -> None:
@@ -124,11 +126,13 @@ def publish_start_time(start_ns: int) -> None:
         _start_ns.value = start_ns
 
 
-def _wait_at_barrier(extra_timeout_s: float = 0.0) -> int:
+def _wait_at_barrier(extra_timeout_s: float = 0.0, start_delay_ns: int = _START_DELAY_NS) -> int:
     """Wait for all workers and return the common start time.
 
     A waiting worker cannot take a second task, so n tasks that call this function run on n different workers.
     """
+    global _start_delay_ns
+    _start_delay_ns = start_delay_ns
     if _barrier is None or _start_ns is None:
         time.sleep(0.05)  # Remote workers have no barrier, so stay busy to make the next task go to another worker.
         return 0

@@ -1,5 +1,7 @@
 """Comparisons in short interleaved turns, the fallback to rounds, and the metrics of short blocks."""
 
+import math
+import shutil
 import sys
 import threading
 import time
@@ -14,6 +16,7 @@ from labkit.kit import explain_statements
 from labkit.kit.measuring import interleaved_time_slices
 from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.loadgen.generator.generator_pool import GeneratorPool
+from labkit.results import store
 
 SMALL = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 8, "connections": 4, "warmup_s": 0.1}
 SMALL |= {"arms": f"{PRIMARY_ONLY},{REPLICAS}", "workloads": "get-user", "repeat_disturbed": 0, "interventions_s": 0}
@@ -179,6 +182,31 @@ def test_turns_that_start_late_have_cpu_figures(cluster, steady, monkeypatch):
     run = labkit.load_test(cluster, "SELECT 1", on=targets, vus=4, connections=2, duration_s=2)
     cpu = run.resources().groupby(["arm", "node"])["cpu_percent"].mean()
     assert cpu["primary"].idxmax() == cpu["replicas"].idxmin() == "pg1"
+
+
+def test_interrupt_keeps_every_finished_turn_and_a_kill_would_leave_a_run_that_opens(
+    cluster, steady, monkeypatch, tmp_path
+):
+    steady.never_skip_turns()
+    run_block, runs, killed = PreparedLoad.run_block, [], tmp_path / "load-test" / "killed"
+
+    def interrupt_the_sixth_turn(reads, planned):
+        turns = len(reads.run.blocks)
+        monkeypatch.setattr(store, "_TURN_SAVE_INTERVAL_S", 0 if turns < 4 else math.inf)
+        if turns == 5:
+            runs.append(reads.run.path)
+            shutil.copytree(reads.run.path, killed)
+            raise KeyboardInterrupt
+        return run_block(reads, planned)
+
+    monkeypatch.setattr(PreparedLoad, "run_block", interrupt_the_sixth_turn)
+    with pytest.raises(KeyboardInterrupt):
+        labkit.load_test(cluster, "SELECT 1", on={"one": "primary", "other": "replicas"}, vus=4, duration_s=2)
+    for path, turns in {runs[0]: 5, killed: 4}.items():
+        run = labkit.open_run(path)
+        assert len(run.blocks) == turns
+        assert not run.find_damaged_files()
+        assert len(run.table("ops")) == sum(block.requests for block in run.blocks)
 
 
 def test_replica_that_dies_between_turns_invalidates_the_run(own_cluster, steady, monkeypatch):
