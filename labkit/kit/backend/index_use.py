@@ -15,6 +15,7 @@ from labkit.kit.backend.probe import run_probe
 _MIN_SCANS_PER_SEARCH = 0.1
 # Busy sessions report their scans once a second, so two thirds of a probe's scans are known at its end.
 _PROBE_S, _MIN_SHARE_OF_PLANNED_SCANS = 3.0, 0.6
+_MIN_KNOWN_SHARE = 0.25  # If fewer of the wanted scans are known then, the late reports cannot supply the rest.
 # A generic plan may scan the index for its order alone, and then reads half of its entries on average.
 _MAX_SHARE_READ_WITH_CONDITION = 0.1
 # `Bitmap Index Scan on users_names`, or `Index Only Scan Backward using "UsersNames" on users`
@@ -82,7 +83,10 @@ def probe_index_use(stack: Cluster, backend: Backend, indexes: Sequence[Index], 
     def probe() -> IndexUse:
         before = read_counters(stack, indexes)
         sent = run_probe(backend.search, min(users, sessions.POOL_USERS), _PROBE_S)
-        return measure_index_use(stack, indexes, plan, before, sent.requests - sent.failures.total(), wanted)
+        searches = sent.requests - sent.failures.total()
+        known_scans = read_counters(stack, indexes).scans - before.scans
+        is_wanted_in_reach = known_scans >= _MIN_KNOWN_SHARE * wanted * searches
+        return measure_index_use(stack, indexes, plan, before, searches, wanted if is_wanted_in_reach else 0)
 
     waiting.wait_for_backend([backend.search])
     use = probe()

@@ -1,8 +1,9 @@
 """The calls of lab 4 that are not the kit's: the moves of the reads, the stored runs, the checks and the report."""
 
 import tempfile
+import time
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import pandas as pd
 
@@ -42,13 +43,22 @@ _RUN_ON_HOST = (
     "the command ran in labkit's container, which may not see your project's folder; "
     'in JupyterLab, set {} = "", and run the command on the host when the lab asks you to'
 )
+_MAX_CHECK_AGE_S = 2.0  # enough to start the next cell, but not to move the reads by hand
+
+
+class _RecordedChecks(NamedTuple):
+    """The result of `labkit.check_reads` for a step's loads, and the monotonic time at which these were recorded."""
+
+    step: str
+    table: pd.DataFrame
+    recorded_at_s: float
 
 
 class HomeworkJob(StackJob):
     """One execution of lab 4; from `labkit.start_lab`. A *step* is "before" or "after" the move of the reads."""
 
     _why_no_first_quota = ""  # With `before_url`, no run can store this until the turns have run.
-    _checked_step = ""  # the step of the last recorded loads, unless the reads have moved since
+    _checks: _RecordedChecks | None = None  # those of the last recorded loads, unless the reads have moved since
     _replica_scans: replica_scans.ReplicaScanCounter | None = None  # since the first move to the replicas
 
     def open_runs(self) -> tuple[dict[str, list[Run]], dict[str, Run], dict[str, Run]]:
@@ -90,8 +100,8 @@ class HomeworkJob(StackJob):
         move to the replicas raises ClusterError unless there are replicas, and all of them stream, and RunNotFound if
         the first loads are missing. Raises BadInput if the command fails.
         """
-        checked_step, self._checked_step = self._checked_step, ""  # If the next check fails, a rerun moves the reads.
-        if pair > 1 and step == checked_step:
+        checks, self._checks = self._checks, None  # If the next check fails, a rerun moves the reads.
+        if pair > 1 and checks and checks.step == step:
             return
         p, target = self.parameters, READ_TARGETS[step]
         parameter = "move_reads" if step == "after" else "move_reads_back"
@@ -100,7 +110,8 @@ class HomeworkJob(StackJob):
         if p[parameter]:
             _run_command(parameter, p[parameter])
         elif self._is_example:
-            self._compose_example("up --no-build --detach --wait --no-deps backend", target)
+            # The next check waits for the backend. `--wait` would take until Docker's health check, 5 s later.
+            self._compose_example("up --no-build --detach --no-deps backend", target)
         elif (step, pair) != ("before", 1):
             try:
                 wait_for_enter(f"Make your backend read from the {target}, restart it if necessary, and press Enter. ")
@@ -175,7 +186,8 @@ class HomeworkJob(StackJob):
                 facts[replica_scans.FACT] = self._replica_scans.count()
             for run in loads:
                 step_runs.store_load_facts(run, facts)
-            self._checked_step = step
+            checks_of_step = checks if isinstance(checks, pd.DataFrame) else checks.get(step, pd.DataFrame())
+            self._checks = _RecordedChecks(step, checks_of_step, time.monotonic())
             for run in loads:
                 failed_requests.check_requests(run)
             if overload := failed_requests.find_overload(step_runs.group_by_query(loads)):
@@ -202,7 +214,8 @@ class HomeworkJob(StackJob):
         plan, reason = {}, self._why_no_first_quota if step == "after" else ""
         if step == "before" or (earlier and not reason):
             try:
-                plan = quota_loads.plan_load(stack, reads, users, self.parameters["duration_s"], step, earlier)
+                checks, duration_s = self._check_serving_nodes(stack, reads, step), self.parameters["duration_s"]
+                plan = quota_loads.plan_load(stack, reads, checks, users, duration_s, step, earlier)
             except LabkitError as error:
                 reason = f"There is no load with a CPU quota {step} the move: {mask_text(error.reason)}."
                 print_notice(reason)  # the finding repeats it
@@ -210,6 +223,15 @@ class HomeworkJob(StackJob):
             self._why_no_first_quota = reason
         step_runs.store_why_no_quota(runs.get(step, ()), reason)
         return plan
+
+    def _check_serving_nodes(self, stack: Cluster, reads: Sequence[ApiRequest], step: str) -> pd.DataFrame:
+        """Find which nodes serve the reads, which takes 10 s. Directly after a step's loads, reuse their checks."""
+        checks = self._checks
+        is_current = checks and checks.step == step and time.monotonic() - checks.recorded_at_s < _MAX_CHECK_AGE_S
+        waiting.wait_for_backend(reads)
+        if checks and is_current and list(checks.table.index) == [request.name for request in reads]:
+            return checks.table
+        return table_scans.measure_requests(stack, reads)
 
     def _wants_quota(self) -> bool:
         return self._is_example or bool(self.parameters["allow_quota"])

@@ -4,6 +4,8 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+import pandas as pd
+
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.load_usage import list_load_usages
 from labkit.analysis.report.side_by_side_table import format_usage
@@ -11,7 +13,7 @@ from labkit.clusters.capabilities import SupportsUsageMetrics
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import Declined
-from labkit.kit.backend import capacity, table_scans, waiting
+from labkit.kit.backend import capacity, table_scans
 from labkit.kit.backend.probe import Probe, run_probe
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.measuring.notebook_runs import record_after_cell
@@ -28,11 +30,18 @@ _PROBE_S, _MAX_PROBE_USERS = 3.0, 256  # Each user of a probe is a thread.
 
 
 def plan_load(
-    stack: Cluster, reads: Sequence[ApiRequest], users: int, duration_s: float, step: str, earlier: Run | None
+    stack: Cluster,
+    reads: Sequence[ApiRequest],
+    checks: pd.DataFrame,
+    users: int,
+    duration_s: float,
+    step: str,
+    earlier: Run | None,
 ) -> dict[str, Any]:
-    """Plan a step's load with a quota; `earlier` is the last one before the move. Raises Declined if useless."""
-    waiting.wait_for_backend(reads)
-    checks = table_scans.measure_requests(stack, reads)
+    """Plan a step's load with a quota. Raises Declined if it would be useless.
+
+    `checks` has the nodes that now serve `reads`, and `earlier` is the last load with a quota before the move.
+    """
     served_by = set(checks[table_scans.SERVED_BY]) & set(table_scans.NODE_GROUPS)
     if wrong := served_by - {READ_TARGETS[step]}:
         if step == "before" and earlier and len(earlier.record.nodes) == 1:  # like the first loads of a lone primary

@@ -119,7 +119,7 @@ def test_scans_on_a_replica_equal_the_searches(servers):
 def test_sessions_are_ended_only_if_a_prepared_statement_ignores_a_usable_index(
     servers, monkeypatch, pattern, prepare_threshold, is_ended
 ):
-    monkeypatch.setattr(indexes, "IDLE_REPORT_S", 0)
+    monkeypatch.setattr(indexes, "IDLE_REPORT_S", 3600)  # A probe without any scan must not wait for late reports.
 
     def search(connection, _first, last):
         connection.execute(SEARCH + "last_name LIKE %s", [pattern.format(last)])

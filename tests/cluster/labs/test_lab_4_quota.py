@@ -1,5 +1,6 @@
 """Lab 4's loads with a CPU quota, which a probe sizes."""
 
+import math
 import re
 from collections import Counter
 
@@ -22,7 +23,7 @@ import labkit
 from labkit.clusters.cpu_limits import get_cpu_limit
 from labkit.kit.backend.probe import Probe
 from labkit.labs.measured_metrics import can_limit_cpu
-from labkit.labs.own_stack import quota_loads
+from labkit.labs.own_stack import homework_job, quota_loads
 
 pytestmark = [
     pytest.mark.usefixtures("lab_data"),
@@ -97,6 +98,21 @@ def test_finding_says_why_a_requested_quota_was_skipped_also_after_a_restart(lab
     run_cell(SECOND_QUOTA, names)
     assert not names["limited"]
     assert reason in show_finding(lab_4.start())
+
+
+@pytest.mark.usefixtures("used_cpus")
+def test_quota_reuses_the_checks_of_its_step_only_directly_after_the_loads(lab_4, stack, monkeypatch, capsys):
+    names = lab_4.start(allow_quota=True)
+    run_cell(FIRST_LOADS, names)
+    lab_4.backend.node = stack.replicas()[0]
+
+    def plan(max_age_s):
+        monkeypatch.setattr(homework_job, "_MAX_CHECK_AGE_S", max_age_s)
+        return names["job"].plan_quota(stack, names["reads"], 4, "before", {}, {})
+
+    assert plan(math.inf)
+    assert not plan(0)
+    assert "the replicas served" in capsys.readouterr().out
 
 
 @pytest.mark.usefixtures("used_cpus")
