@@ -41,6 +41,14 @@ class _LazyCommands(UserDict[str, click.Command]):
         return self.data[name]
 
 
+def skip_iri_grammar() -> None:
+    """Keep jsonschema from importing its optional check of IRIs, which adds over a second to the import of nbformat.
+
+    A notebook's schema has no IRI. Call this only in labkit's own programs, because it affects the whole process.
+    """
+    sys.modules.setdefault("rfc3987_syntax", None)  # type: ignore[arg-type]
+
+
 class _RootGroup(click.Group):
     """The root command group. Prints labkit's expected errors as one message on stderr and sets their exit code."""
 
@@ -53,6 +61,7 @@ class _RootGroup(click.Group):
         gc.set_threshold(50_000, 10, 10)
         atexit.register(gc.freeze)
         open_files.raise_open_file_limit()
+        skip_iri_grammar()
         return super().__call__(*args, **kwargs)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from labkit._internal import interrupts
+from labkit.cli import skip_iri_grammar
 
 _ENGINE = "labkit"
 _MAX_COLUMNS = 100
@@ -104,4 +105,5 @@ def print_findings(notebooks: tuple[Path, ...], output: Path) -> None:
 
 
 if __name__ == "__main__":
+    skip_iri_grammar()
     steps()
