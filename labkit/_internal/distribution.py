@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from importlib.metadata import Distribution
 
-__version__ = "0.14.0"
+__version__ = "0.15.0"
 FULL_NAME = "postgres-labkit"
 SLIM_NAME = "postgres-labkit-slim"
 """The distribution that has the same code as `FULL_NAME`, but only the dependencies for analysing runs."""
