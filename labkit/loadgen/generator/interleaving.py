@@ -120,10 +120,11 @@ class _ResumableEngine(LoadEngine):
         self._worker: LocalWorker | None = None  # set during a turn that other shards take too
         self._stall_ns: int | None = _STALL_NS  # None: the measured part is never extended
         self._prolonged_ns = 0
+        self._is_probing = True  # The queues of a probe go on from its warm-up, which thus helps them to settle.
 
     def prepare_turn(self, cell: BlockSchedulePosition) -> None:
         """Adapt to the turn that follows."""
-        self._stall_ns = cell.drain_ns + _STALL_NS
+        self._stall_ns, self._is_probing = cell.drain_ns + _STALL_NS, False
 
     def warm_up(self, should_stop: Callable[[], bool], requests: int) -> ArmPace:
         """Run the load without recording it, and return the seconds for which a request occupies a connection.
@@ -182,7 +183,8 @@ class _ResumableEngine(LoadEngine):
 
     def _run_warmup(self, until: int) -> None:
         super()._run_warmup(until)
-        self._restore_queues()
+        if not self._is_probing:
+            self._restore_queues()
 
     def _restore_queues(self) -> None:
         """Replace the queues with those at the end of the previous measured part, and keep the number of users."""
