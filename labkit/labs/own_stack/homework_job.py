@@ -225,7 +225,7 @@ class HomeworkJob(StackJob):
         return plan
 
     def _check_serving_nodes(self, stack: Cluster, reads: Sequence[ApiRequest], step: str) -> pd.DataFrame:
-        """Find which nodes serve the reads, which takes 10 s. Directly after a step's loads, reuse their checks."""
+        """Find which nodes serve the reads. Directly after a step's loads, reuse the check that preceded them."""
         checks = self._checks
         is_current = checks and checks.step == step and time.monotonic() - checks.recorded_at_s < _MAX_CHECK_AGE_S
         waiting.wait_for_backend(reads)

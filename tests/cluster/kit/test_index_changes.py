@@ -4,7 +4,7 @@ import pytest
 from fixtures.search_backend import SEARCH, TABLE, run_backend, search_prefix
 
 import labkit
-from labkit.clusters.waiting import wait_until
+from labkit.clusters.waiting import becomes_true_within, wait_until
 from labkit.kit.backend import index_changes, index_use, indexes, sessions
 from labkit.kit.backend.lock_watch import LockWatch
 
@@ -119,7 +119,10 @@ def test_scans_on_a_replica_equal_the_searches(servers):
 def test_sessions_are_ended_only_if_a_prepared_statement_ignores_a_usable_index(
     servers, monkeypatch, pattern, prepare_threshold, is_ended
 ):
-    monkeypatch.setattr(indexes, "IDLE_REPORT_S", 3600)  # A probe without any scan must not wait for late reports.
+    def refuse_to_wait_in_vain(condition, *arguments):
+        assert becomes_true_within(condition, *arguments), "the probe waited for scans that never came"
+
+    monkeypatch.setattr(indexes, "becomes_true_within", refuse_to_wait_in_vain)
 
     def search(connection, _first, last):
         connection.execute(SEARCH + "last_name LIKE %s", [pattern.format(last)])
