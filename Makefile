@@ -80,7 +80,7 @@ REBUILD  := $(if $(wildcard $(VENV)/pyvenv.cfg),$(shell $(CHECK_VENV_PYTHON) || 
 RELOCATE := $(if $(REBUILD),,$(if $(wildcard $(VENV)/lib/*/site-packages/*.dist-info),relocate-venv))
 
 .PHONY: relocate-venv rebuild-venv
-.PHONY: help report docker-report homework notebook-report lab site unit test test-more test-all coverage walks check generated bench bench-speed sample example-report _example-report-lab-4 evidence release clean install install-dev
+.PHONY: help report docker-report homework notebook-report lab site unit test test-more test-all coverage walks check generated bench bench-speed sample example-report _example-report-lab-4 _example-report-lab-6 evidence release clean install install-dev
 
 help:
 	@echo "make report   measure, and write one HTML file   (USERS=1000000 VUS=1000 DURATION=300: as large as the original; PROCESSES=4: load generators)"
@@ -100,7 +100,7 @@ help:
 	@echo "make bench    labkit's load generator beside pgbench and other clients, and over HTTP beside wrk, k6 and others"
 	@echo "make bench-speed   check labkit's limits on speed, CPU and memory; needs a quiet machine"
 	@echo "make sample NAME=failover   record a small run for data/sample; docs/run_format.md lists them"
-	@echo "make example-report   run labs 1, 2 and 4, and replace their hand-ins in docs/; needs Docker and a quiet machine"
+	@echo "make example-report   run labs 1, 2, 4 and 6, and replace their hand-ins in docs/; needs Docker and a quiet machine"
 	@echo "make release NAME=0.4.0   record a release's stored data, interface and labs for the compatibility tests   (COMMIT=HEAD)"
 	@echo "make evidence   record the measurements that the manual quotes; takes over an hour, and can be interrupted   (STEPS='envoy matrix': only these)"
 	@echo "make clean    stop the clusters in data/clusters, delete them, .venv and caches; runs in data/runs stay"
@@ -182,12 +182,13 @@ sample: install-dev
 # If other programs disturb lab 1's measurement, papermill fails and the committed report stays.
 example-report: install
 	mkdir -p build
-	$(PAPERMILL) notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb -p provider docker -p hit_ratio 0 -p turns_s 8 -p fail_if disturbed
+	$(PAPERMILL) notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb -p provider docker -p turns_s 8 -p fail_if disturbed
 	$(PAPERMILL) notebooks/labs/2_quorum_and_failover.ipynb build/lab2.ipynb -p provider docker -p fail_if invalid
 	rm -rf docs/example_report
 	$(BIN)/labkit hand-in build/lab1.ipynb build/lab2.ipynb -o docs/example_report/README.md
 	cp docs/example_report/$$(grep -o -m 1 'README_files/[^)]*' docs/example_report/README.md) docs/finding.png
 	$(MAKE) --no-print-directory _example-report-lab-4
+	$(MAKE) --no-print-directory _example-report-lab-6
 
 # Lab 4 refuses before_url on an example that it starts itself, so start the example here, as a student starts a project.
 _example-report-lab-4: export COMPOSE_PROJECT_NAME = labkit-example
@@ -203,6 +204,12 @@ _example-report-lab-4: install
 	  -p allow_undo True -p allow_quota True -p fail_if invalid
 	rm -rf docs/example_report_lab_4
 	$(BIN)/labkit hand-in build/lab4.ipynb -o docs/example_report_lab_4/README.md
+
+_example-report-lab-6: install
+	mkdir -p build
+	$(PAPERMILL) notebooks/labs/6_search_index.ipynb build/lab6.ipynb -p fail_if invalid
+	rm -rf docs/example_report_lab_6
+	$(BIN)/labkit hand-in build/lab6.ipynb -o docs/example_report_lab_6/README.md
 
 evidence: install-dev
 	$(BIN)/python -m benchmarks.evidence $(STEPS)
