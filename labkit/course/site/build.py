@@ -50,6 +50,8 @@ _SPHINX_SETTINGS: dict[str, Any] = {
     "autodoc_typehints": "signature",
     "autodoc_member_order": "bysource",
     "myst_heading_anchors": 4,
+    # Pygments' SQL lacks PostgreSQL's parameters, such as $1. Sphinx then highlights the rest of the statement.
+    "suppress_warnings": ["misc.highlighting_failure"],
 }
 
 
