@@ -13,6 +13,7 @@ pytestmark = pytest.mark.xdist_group("people_csv")
 PAGE = manual_pages.ROOT / "docs" / "homework.md"
 TABLE = "users (id serial, first_name text, second_name text, phone text, birthdate date, city text)"
 PEOPLE = 'first_name,second_name,phone,city\nAnna,NA,0612345678,"Oslo, Norway"\nЛев,Null,+15550100001,\n'
+PEOPLE_ROWS = [("Anna", "NA", "0612345678", "Oslo, Norway"), ("Лев", "Null", "+15550100001", None)]
 COURSE_ROWS = "Тестов Пётр,1990-01-02,Тверь\nПробная Вера,1985-03-04,Нижний Новгород\n".encode()
 
 
@@ -48,16 +49,26 @@ def read_users(node, columns):
         PEOPLE.replace("\n", ",\n").replace("city,", "city"),
         re.sub(r",(?! )", ", ", PEOPLE),
         "\N{BYTE ORDER MARK}" + PEOPLE.replace("\n", "\r\n").rstrip(),
+        re.sub(r",(?! )", ";", PEOPLE).replace('"', ""),
+        re.sub(r",(?! )", "\t", PEOPLE),
     ],
-    ids=["clean", "trailing commas", "spaces after commas", "saved on Windows"],
+    ids=["clean", "trailing commas", "spaces after commas", "saved on Windows", "semicolons", "tabs"],
 )
 def test_people_csv_is_stored_as_its_text(node, tmp_path, text):
     (tmp_path / "people.csv").write_bytes(text.encode())
     exec(read_program("people.csv"), {})
-    assert read_users(node, "first_name, second_name, phone, city") == [
-        ("Anna", "NA", "0612345678", "Oslo, Norway"),
-        ("Лев", "Null", "+15550100001", None),
-    ]
+    assert read_users(node, "first_name, second_name, phone, city") == PEOPLE_ROWS
+
+
+@pytest.mark.parametrize("encoding", ["cp1251", "utf-16"])
+def test_people_csv_in_another_encoding_is_stored_by_following_the_comment(node, tmp_path, encoding):
+    (tmp_path / "people.csv").write_bytes(PEOPLE.encode(encoding))
+    program = read_program("people.csv")
+    with pytest.raises(UnicodeDecodeError):
+        exec(program, {})
+    assert f'"{encoding}"' in program
+    exec(program.replace("utf-8-sig", encoding), {})
+    assert read_users(node, "first_name, second_name, phone, city") == PEOPLE_ROWS
 
 
 @pytest.mark.filterwarnings("default")
