@@ -9,8 +9,11 @@ _each-goal:
 	@for goal in $(MAKECMDGOALS); do $(MAKE) --no-print-directory $$goal || exit; done
 else
 
-# A system's own python3 is often older than a python3.15 beside it.
-PYTHON ?= $(if $(shell python3.15 -V 2>/dev/null),python3.15,python3)
+# A system's own python3 is often older than a python3.15 beside it. INSTALL_PYTHON installs UV_PYTHON_LINK, whose folder
+# may not be on the PATH yet.
+INSTALL_PYTHON = curl -LsSf https://astral.sh/uv/install.sh | sh && ~/.local/bin/uv python install 3.15
+UV_PYTHON_LINK = ~/.local/bin/python3.15
+PYTHON ?= $(firstword $(foreach python,python3.15 $(UV_PYTHON_LINK),$(if $(shell $(python) -V 2>/dev/null),$(python))) python3)
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 ifneq ($(words $(VENV)),1)
@@ -236,8 +239,10 @@ relocate-venv:
 	@$(BIN)/python -I -S $(RELOCATION_SCRIPT) $(VENV)
 
 $(BIN)/python: $(REBUILD) | $(RELOCATE)
-	@$(PYTHON) -c 'import sys; $(EXIT_IF_TOO_OLD)' || \
-	  { echo "labkit needs Python 3.15 or later; $(PYTHON) is older. Try: make PYTHON=python3.15 $(MAKECMDGOALS)"; exit 2; }
+	@$(PYTHON) -c 'import sys; $(EXIT_IF_TOO_OLD)' || { \
+	  echo "labkit needs Python 3.15 or later; $(PYTHON) is older or missing. Install it for your account with:"; \
+	  echo '    $(INSTALL_PYTHON)'; \
+	  echo "Then run make again$(if $(filter-out file,$(origin PYTHON)), without setting PYTHON)."; exit 2; }
 ifeq ($(REBUILD),)
 	@if [ "$$(readlink $(VENV))" = $(VISIBLE_VENV) ]; then rm $(VENV); fi
 	@$(PYTHON) -m venv $(VENV)

@@ -1,6 +1,7 @@
 """The Makefile in moved and copied clones. The environments are real, but stubs stand in for labkit and uv."""
 
 import os
+import platform
 import re
 import shlex
 import shutil
@@ -174,6 +175,27 @@ def test_goal_after_clean_gets_a_new_environment(original, goals, has_python):
     run(original, f'PATH="$PWD/tools:$PATH" make {goals} && .venv/bin/python -c pass')
     assert (original / ".venv/.installed").exists()
     assert not (original / ".venv" / PACKAGES / "added_by_user-1.0.dist-info").exists()
+
+
+def test_without_python_3_15_make_gives_the_manuals_command_and_then_finds_its_python(original, tmp_path):
+    home, programs = tmp_path / "my home", tmp_path / "programs"
+    installed = home / ".local/bin"
+    installed.mkdir(parents=True)
+    for name in ("python3", "python3.15"):
+        write_program(programs / name, "#!/bin/sh\nexit 1\n")
+    # The stubs do what uv's installer and `uv python install` do: each puts one program into ~/.local/bin.
+    write_program(
+        programs / "uv-stub", f'#!/bin/sh\nln -s "{os.path.realpath(sys.executable)}" ~/.local/bin/python"$3"\n'
+    )
+    write_program(programs / "curl", f"#!/bin/sh\necho 'cp {programs}/uv-stub ~/.local/bin/uv'\n")
+    account = f"unset PYTHON; export HOME='{home}' PATH={programs}:/usr/bin:/bin;"
+    make = f"{account} make VENV=new new/bin/python"
+
+    (advice,) = re.findall(r"^    (.+)$", run(original, make, succeeds=False), re.MULTILINE)
+    assert advice in (paths.project_folder() / "docs/installing.md").read_text(encoding="utf-8")
+    run(original, f"{account} {advice}")
+    run(original, make)
+    assert run(original, "new/bin/python -V") == f"Python {platform.python_version()}\n"
 
 
 def test_activated_clone_with_a_space_installs_with_its_own_uv(tmp_path):
