@@ -105,7 +105,7 @@ def _choose_arm_wording(arm: str) -> _ArmWording:
     if arm in _ARM_WORDINGS:
         return _ARM_WORDINGS[arm]
     replica_count = arm.removeprefix(names.replica_count_arm_name(0).removesuffix("0"))
-    if replica_count.isdecimal():
+    if replica_count != arm and replica_count.isdecimal():  # A user may name an imported side 50.
         return _ArmWording(f"{replica_count} replicas", takes_article=False, is_plural=True)
     return _ArmWording(arm, takes_article=False)
 
