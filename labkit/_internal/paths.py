@@ -1,7 +1,6 @@
 """Locations of labkit's folders, in a checkout or in an installed package."""
 
 import contextlib
-import errno
 import os
 from collections.abc import Iterator
 from contextvars import ContextVar
@@ -44,19 +43,9 @@ def docs_folder() -> Path:
 
 def resolve_in_project(path: Path) -> Path:
     """Resolve `path` against the project folder if it exists only there. Otherwise return it unchanged."""
-    if is_resolvable_from_cwd(path) and exists(path):
+    if is_resolvable_from_cwd(path) and path.exists():
         return path
-    return project_folder() / path if exists(project_folder() / path) else path
-
-
-def exists(path: Path) -> bool:
-    """Return whether `path` exists. Unlike `Path.exists`, accept a user's text that is too long for a file name."""
-    try:
-        return path.exists()
-    except OSError as error:
-        if error.errno != errno.ENAMETOOLONG:
-            raise
-        return False
+    return project_folder() / path if (project_folder() / path).exists() else path
 
 
 def is_resolvable_from_cwd(path: Path) -> bool:

@@ -120,7 +120,7 @@ def _is_k6_log(argument: str) -> bool:
             return _begins_like_k6_log(file)
         if group != "" and all(map(_is_k6_summary_file, _expand_pattern(file))):
             return False
-    return group is not None or ".csv" in file.suffixes or "*" in name or (paths.exists(file) and file.is_dir())
+    return group is not None or ".csv" in file.suffixes or "*" in name or file.is_dir()
 
 
 def _is_k6_summary_file(file: Path) -> bool:

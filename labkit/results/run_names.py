@@ -25,14 +25,14 @@ def find_run_directory(
     """Return a named run's directory, or None. With `parts=False`, a substring of a run id does not match."""
     text = str(name)
     for path in filter(paths.is_resolvable_from_cwd, (Path(text).expanduser(), root / text)):
-        if paths.exists(path / layout.RECORD):
+        if (path / layout.RECORD).exists():
             return path.resolve()
     if text != layout.LATEST and (labelled := run_labels.find_runs_with_label(root, text, experiment)):
         return labelled[-1].resolve()
     for path in filter(paths.is_resolvable_from_cwd, (Path(text).expanduser(), root / text)):
-        if paths.exists(path) and path.is_dir() and text not in ("", "."):
+        if path.is_dir() and text not in ("", "."):
             raise RunUnreadable(f"{path} is a directory without run.json, so it is not a run")
-    if paths.exists(from_project := paths.project_folder() / text / layout.RECORD):
+    if (from_project := paths.project_folder() / text / layout.RECORD).exists():
         return from_project.parent
     return _find_run_by_id(root, text, experiment, parts=parts)
 

@@ -13,7 +13,6 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
-from labkit._internal import paths
 from labkit._internal.names import API
 from labkit.errors import BadInput
 from labkit.importers.request_logs import log_import, parsed_log, pgbench, run_writer
@@ -72,7 +71,7 @@ def store_requests(run: Run, block: ImportedBlock, log: Path, encoding: str, epo
 def _read_logs(log: Path, encoding: str) -> dict[Path, ParsedLog]:
     """Read the file `log`, or the files that match it as a pattern. Skip matches that are not request logs."""
     files = [log]
-    if not paths.exists(log):
+    if not log.exists():
         # pgbench appends its process id, and a thread's number, to the name that the user gives it.
         matches = glob.glob(str(log)) or glob.glob(f"{glob.escape(str(log))}.[0-9]*")  # noqa: PTH207
         files = [file for file in map(Path, sorted(matches)) if file.is_file()]

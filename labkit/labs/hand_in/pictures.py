@@ -33,9 +33,7 @@ def build_data_url(bundle: Mapping[str, str]) -> str:
 
 
 def _is_labkit_page(name: str) -> bool:
-    return any(
-        paths.exists(paths.docs_folder() / folder / name) for folder in (".", "../notebooks", "../notebooks/labs")
-    )
+    return any((paths.docs_folder() / folder / name).exists() for folder in (".", "../notebooks", "../notebooks/labs"))
 
 
 def _replace_inline_svg(page: Any, html: str) -> None:
