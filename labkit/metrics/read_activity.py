@@ -6,12 +6,11 @@ also scan tables. Client activity alone would include health checks. Reads there
 
 from typing import NamedTuple
 
-# User relations have OIDs from 16384. pg_stat_database has the column `sessions` from PostgreSQL 14.
+# User relations have OIDs from 16384.
 READ_ACTIVITY_QUERY = """
 SELECT extract(epoch FROM now())::float8,
        (SELECT coalesce(sum(pg_stat_get_numscans(oid)), 0)::bigint FROM pg_class WHERE oid >= 16384),
-       (SELECT coalesce((to_jsonb(d) ->> 'sessions')::bigint, 0) FROM pg_stat_database d
-        WHERE datname = current_database()),
+       (SELECT sessions FROM pg_stat_database WHERE datname = current_database()),
        (SELECT coalesce(extract(epoch FROM max(coalesce(state_change, now()))), 0)::float8 FROM pg_stat_activity
         WHERE datname = current_database() AND application_name <> current_setting('application_name'))"""
 

@@ -59,9 +59,7 @@ SELECT count(*) AS clients,
        CASE WHEN pg_is_in_recovery()
             THEN EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming' OR status IS NULL)
                  AND NOT starts_with(current_setting('primary_slot_name'), '{DISCONNECTED_PREFIX}') END AS is_streaming,
-       -- pg_stat_database has this column from PostgreSQL 14.
-       (SELECT (to_jsonb(d) ->> 'sessions')::float8 FROM pg_stat_database d
-        WHERE datname = current_database()) AS sessions
+       (SELECT sessions::float8 FROM pg_stat_database WHERE datname = current_database()) AS sessions
 FROM clients"""
 _SET_TIMEOUT = """
 SELECT set_config(name, least(nullif(setting::int, 0), 2000)::text, false) FROM pg_settings

@@ -28,12 +28,10 @@ SERVED_BY = "served_by"
 SCANNED_ROWS, SESSIONS, LATENCY_S, COUNTED_ROWS = COSTS = ["scanned_rows", "sessions", "latency_s", "counted_rows"]
 MIN_SCANNED_ROWS = 10_000  # about a millisecond of CPU, or ten times a look-up by key
 # Scanned rows include those of index scans, because `ORDER BY id LIMIT n` can walk the primary key to its end.
-# pg_stat_database has the column `sessions` from PostgreSQL 14.
 _COUNTERS = """
 SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0)::float8,
        coalesce(sum(seq_tup_read + coalesce(idx_tup_fetch, 0)), 0)::float8,
-       (SELECT coalesce((to_jsonb(d) ->> 'sessions')::float8, 0) FROM pg_stat_database d
-        WHERE datname = current_database())
+       (SELECT sessions::float8 FROM pg_stat_database WHERE datname = current_database())
 FROM pg_stat_user_tables WHERE relname = ANY(%s)"""
 _TABLES = "SELECT array(SELECT relname::text FROM pg_stat_user_tables)"
 _WINDOW_S, _PAUSE_S = 1.1, 0.02
