@@ -81,11 +81,6 @@ def build_paired_row(
     )
 
 
-def geometric_mean(values: npt.ArrayLike) -> float | None:
-    """Return the geometric mean, or the arithmetic mean if a value is not positive. NaN is ignored."""
-    return finite_or_none(intervals.geometric_mean(values))
-
-
 def get_interval_widening_factor(run: Run) -> float:
     """Return the factor by which the run's confidence intervals are widened to allow for early stopping."""
     return max((block.ci_widening_factor for block in list_result_blocks(run)), default=1.0)
