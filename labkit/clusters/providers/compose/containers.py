@@ -16,6 +16,7 @@ from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.providers.compose import logins
 from labkit.clusters.providers.compose.project import ProjectEngine, list_ip_addresses
 from labkit.clusters.providers.compose.servers import Server
+from labkit.clusters.providers.crashes import StopMarker
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.container import ContainerControl
 from labkit.clusters.providers.provider_metadata import COMPOSE
@@ -186,6 +187,23 @@ class ServerControl(ServiceControl):
                 with contextlib.suppress(ClusterError):  # the server has exited meanwhile
                     engine.execute_in_container(self.container(), command, self.server.os_user)
             stopping.result()
+        self._record_stop()
+
+    def kill(self, scope: KillScope = "tree") -> SignalTiming:
+        """Kill the container as `ServiceControl.kill` does, and record that it has not crashed. Raises ClusterError."""
+        timing = super().kill(scope)
+        self._record_stop()
+        return timing
+
+    def locate_stop_marker(self) -> StopMarker:
+        """Return the marker for the container's last start. Raises ClusterError."""
+        file = COMPOSE.root() / self.cluster / f"{self.name}.stopped"
+        return StopMarker(file, self.container().attrs["State"]["StartedAt"])
+
+    def _record_stop(self) -> None:
+        marker = self.locate_stop_marker()
+        private_folders.create_private_folder(marker.file.parent)
+        marker.write()
 
     def disk_usage(self) -> Mapping[str, int]:
         """Return the bytes allocated on disk, from `du` in the container. Raises ClusterError if it is not running."""

@@ -14,12 +14,14 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.capabilities import MIN_CPUS, KernelReader, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.providers.config_files import EXPERIMENT_FILE
+from labkit.clusters.providers.crashes import StopMarker
 from labkit.clusters.providers.docker import container_limits, engine, file_volumes, stats
 from labkit.clusters.providers.docker.engine import Container, Engine
 from labkit.clusters.providers.docker.engine_kernel import EngineKernel
 from labkit.clusters.providers.docker.sidecar_image import find_sidecar_image
 from labkit.clusters.providers.docker.stats_reader import StatsReader, TimedReading
 from labkit.clusters.providers.docker.task_reader import ContainerTaskReader
+from labkit.clusters.providers.provider_metadata import DOCKER
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.results.schema.run_record import ContainerLimits
 
@@ -252,8 +254,8 @@ class ContainerControl:
 class ContainerServer(ContainerControl):
     """The controller of one PostgreSQL server that runs in a container of docker-compose.yaml.
 
-    Implements NodeControl, Killable, Isolatable, CpuLimitable, SupportsUsageMetrics, SupportsOfflineFileAccess and
-    SupportsFileDamage.
+    Implements NodeControl, Killable, Isolatable, CpuLimitable, SupportsUsageMetrics, SupportsOfflineFileAccess,
+    SupportsFileDamage and SupportsCrashDetection.
     """
 
     def __init__(self, source: Engine, cluster: str, name: str) -> None:
@@ -281,7 +283,13 @@ class ContainerServer(ContainerControl):
         except ClusterError:
             if self.running():  # ignore the error if the server has exited meanwhile
                 raise
+        self.locate_stop_marker().write()
         self._wait_for_exit(STOP_DEADLINE_S, f"the server to stop ({mode})")
+
+    def locate_stop_marker(self) -> StopMarker:
+        """Return the marker for the container's last start. Raises ClusterError."""
+        file = DOCKER.root() / self.cluster / f"{self.name}.stopped"
+        return StopMarker(file, self.container().attrs["State"]["StartedAt"])
 
     def describe_location(self) -> Mapping[str, str | int | None]:
         container = self._engine.find_container(self.cluster, self.name)
@@ -307,6 +315,7 @@ class ContainerServer(ContainerControl):
         else:
             with engine.translate_errors(self.name):
                 container.kill(signal="SIGKILL")
+        self.locate_stop_marker().write()
         self._wait_for_exit(10.0, "the container to exit")
         return SignalTiming(requested_ns)
 

@@ -19,6 +19,7 @@ from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, Sig
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.providers import config_files
+from labkit.clusters.providers.crashes import StopMarker
 from labkit.clusters.providers.embedded import cpu_quota, low_level_backup, resource_usage
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.providers.embedded.task_reader import PostmasterTaskReader
@@ -48,8 +49,8 @@ _SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.
 class EmbeddedServer:
     """The controller of one PostgreSQL server that runs as a local process.
 
-    Implements NodeControl, Killable, CpuLimitable, SupportsUsageMetrics, SupportsOfflineFileAccess and
-    SupportsFileDamage.
+    Implements NodeControl, Killable, CpuLimitable, SupportsUsageMetrics, SupportsOfflineFileAccess,
+    SupportsFileDamage and SupportsCrashDetection.
     """
 
     can_change_port = True
@@ -267,6 +268,7 @@ class EmbeddedServer:
         members = processes.list_process_tree(process)
         mark_effect()
         processes.signal_all([process], _SIGNALS[mode])
+        self.locate_stop_marker().write()
         # Resume the processes in case they are frozen, or they would not handle the shutdown signal.
         processes.signal_all(members, signal.SIGCONT)
         processes.wait_for_exit([process], STOP_DEADLINE_S, f"{self.state.name} (stop mode {mode})")
@@ -282,9 +284,17 @@ class EmbeddedServer:
             members, timing = [process], signal_simultaneously([process], signal.SIGKILL)
         else:
             members, timing = processes.signal_tree(process, signal.SIGKILL)
+        self.locate_stop_marker().write()
         processes.wait_for_exit(members, 10.0, self.state.name)
         shared_memory.release_server_segments(self.state.data_directory)
         return timing
+
+    def locate_stop_marker(self) -> StopMarker:
+        """Return the marker for the server's last start, at which the postmaster has written postmaster.opts."""
+        started_ns = 0
+        with contextlib.suppress(OSError):
+            started_ns = (self.state.data_directory / "postmaster.opts").stat().st_mtime_ns
+        return StopMarker(self.state.folder / "stopped", str(started_ns))
 
     def kill_orphaned_backends(self) -> bool:
         """Kill backends that outlived their postmaster; return whether there were any. Raises WaitTimeout."""
