@@ -112,8 +112,13 @@ def anomaly_prediction_parameter_name(anomaly: Anomaly) -> str:
 
 
 def shorten_arm_name(name: str) -> str:
-    """Return the name of an arm, or of a block on it, for display. Stored names say `round-robin` under any policy."""
+    """Return the name of an arm, or of a block on it, without `round-robin`. It is the same under every policy."""
     return name.replace(REPLICAS, "replicas").replace(ALL_NODES, "all-nodes")
+
+
+def name_arm_under_policy(arm: str, policy: Policy) -> str:
+    """Return the name that a run records for one of labkit's arms. It says `round-robin` only if that policy runs."""
+    return arm if policy == "round-robin" else shorten_arm_name(arm)
 
 
 def service_bypass_arm_name(arm: str) -> str:

@@ -99,6 +99,10 @@ _ARM_WORDINGS = {
     names.multiprocess_arm_name(names.PRIMARY_ONLY): _ArmWording("primary alone, several processes"),
     names.multiprocess_arm_name(names.REPLICAS): _ArmWording("replicas, several processes", is_plural=True),
 }
+_ARM_WORDINGS |= {  # the names of these arms under any other policy than round-robin
+    names.shorten_arm_name(arm): _ARM_WORDINGS[arm]
+    for arm in (names.REPLICAS, names.ALL_NODES, names.REPLICAS_MORE_CONNECTIONS)
+}
 
 
 def _choose_arm_wording(arm: str) -> _ArmWording:

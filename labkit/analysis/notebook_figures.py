@@ -8,7 +8,7 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal.names import API, LOAD_TEST
-from labkit._internal.number_formatting import finite_or_none, format_quantity
+from labkit._internal.number_formatting import finite_or_none, format_quantity, join_with_and
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames import block_timeline, compared_loads, resources, search_hit_ratio
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -82,10 +82,10 @@ def _build_load_test_figures(run: Run, summary: list[dict[str, Any]]) -> list[di
     """Return the figures of a load test's summary, and those that it omits: the baseline's and each HTTP request's."""
     loads, workload = list(iter_rows(run.table())), str(run.parameters["workload"])
     arms = list(dict.fromkeys("" if load.arm == API else arm_label(load.arm) for load in loads))
-    quota = _describe_cpu_quota(run)
+    servers = _describe_servers(run)
 
     def name_series(workload: str, arm: str) -> str:
-        return join_names(workload, arm, quota)
+        return join_names(workload, arm, servers)
 
     figures = {}
     for figure in summary:  # With more than two targets, the label of a summary's row is its target.
@@ -130,14 +130,14 @@ def build_resource_records(run: Run) -> list[dict[str, Any]]:
     """Return a record for the errors of each workload and arm, and for each resource that was measured on a node."""
     with contextlib.suppress(RunUnreadable):  # The run's problems already name the missing file.
         loads = compared_loads.list_loads(run)
-        quota = _describe_cpu_quota(run) if loads and run.experiment == LOAD_TEST else ""
-        return [record for load in loads for record in _build_resource_records_of_load(load, quota)]
+        servers = _describe_servers(run) if loads and run.experiment == LOAD_TEST else ""
+        return [record for load in loads for record in _build_resource_records_of_load(load, servers)]
     return []
 
 
-def _build_resource_records_of_load(load: compared_loads.ComparedLoad, quota: str) -> list[dict[str, Any]]:
+def _build_resource_records_of_load(load: compared_loads.ComparedLoad, servers: str) -> list[dict[str, Any]]:
     arm = "" if load.arm == API else arm_label(load.arm)
-    series = join_names(load.workload, arm, quota, SERIES_NAMES.get(load.run.label, load.run.label))
+    series = join_names(load.workload, arm, servers, SERIES_NAMES.get(load.run.label, load.run.label))
     label = search_hit_ratio.workload_label(load.run, load.workload)
     names = {"label": label, "of": arm, "against": ""} | _name_step(label, load.step)
     figures = [
@@ -150,6 +150,12 @@ def _build_resource_records_of_load(load: compared_loads.ComparedLoad, quota: st
             figure = {"measure": metric.label, "unit": metric.unit or metric.name, "value": value}
             records.append(names | figure | {"node": node, "series": join_names(series, node)})
     return records
+
+
+def _describe_servers(run: Run) -> str:
+    """Name the CPU quota and the omitted nodes, so that a load with either has a series of its own."""
+    omitted = run.record.omitted_nodes
+    return join_names(_describe_cpu_quota(run), f"without {join_with_and(omitted)}" if omitted else "")
 
 
 def _describe_cpu_quota(run: Run) -> str:

@@ -18,7 +18,14 @@ from labkit.errors import BadInput
 from labkit.kit import http_arguments
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.load_options import HttpLoadTestOptions, LoadTestOptions
-from labkit.kit.load_targets import Targets, build_api_targets, build_arms, list_nodes_behind_backends, resolve_targets
+from labkit.kit.load_targets import (
+    Targets,
+    build_api_targets,
+    build_arms,
+    list_nodes_behind_backends,
+    list_omitted_nodes,
+    resolve_targets,
+)
 from labkit.kit.measuring.capacity_checks import check_connection_counts, check_sampled_query_connections
 from labkit.kit.measuring.live_display import validate_live
 from labkit.kit.parameters import notebook_parameters
@@ -68,6 +75,8 @@ class ValidatedLoadTest:
     sampled_queries: Sequence[SampledQuery] = ()
     live: bool = True
     unresponsive_nodes: Collection[str] = ()
+    omitted_nodes: Sequence[str] = ()
+    """The unresponsive nodes that the target "replicas" or "all" leaves out."""
     has_default_processes: bool = False
     """Whether `options.processes` is labkit's default for reads, which does not apply if a script proves to write."""
     http_workload: object = None
@@ -119,7 +128,7 @@ def _validate_arguments(
         values, targets = _convert_to_http_options(values, api), list_nodes_behind_backends(cluster, roles, api)
     else:
         values |= _convert_workload_to_options(workload, problems)
-        targets = resolve_targets(cluster, roles, on, problems)
+        targets = resolve_targets(cluster, roles, on, _select_policy(values), problems)
     problems += _list_unsupported_combinations(values, targets, roles, executor, in_background=in_background)
     if seeded := find_required_users(cluster, values["workload"], targets, problems):
         values["users"] = max(100, seeded.spec.users)
@@ -165,7 +174,7 @@ def _complete_sql_load(
     check_connection_counts(options, serving)
     query_nodes = [query.node or cluster.primary() for query in request.sampled_queries]
     check_sampled_query_connections(options, serving, query_nodes, interleaved=options.interleaves_arms)
-    return replace(request, options=options, serving=serving)
+    return replace(request, options=options, serving=serving, omitted_nodes=list_omitted_nodes(cluster, roles, on))
 
 
 def _build_options(
@@ -190,6 +199,12 @@ def _select_known_options(given: Mapping[str, Any], problems: list[str]) -> dict
         if name not in known
     ]
     return {name: _convert_to_plain_value(value) for name, value in given.items() if name in known}
+
+
+def _select_policy(values: Mapping[str, Any]) -> names.Policy:
+    """Return the given policy, or the default. `_build_options` validates it."""
+    policy: names.Policy = values.get("policy", LoadTestOptions.model_fields["policy"].default)
+    return policy
 
 
 def _derive_options(cluster: Cluster, targets: Mapping[str, list[Node]], given: Mapping[str, Any]) -> dict[str, Any]:

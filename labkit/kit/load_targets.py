@@ -5,8 +5,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from labkit._internal import names
+from labkit._internal.number_formatting import join_with_and
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.providers.crashes import find_crashed_nodes
 from labkit.clusters.queries import slow_logins
 from labkit.errors import BadInput, ClusterError
 from labkit.kit import http_arguments
@@ -92,7 +94,7 @@ def build_api_targets(
 
 
 def resolve_targets(
-    cluster: Cluster, roles: Mapping[str, str | None], on: Targets, problems: list[str]
+    cluster: Cluster, roles: Mapping[str, str | None], on: Targets, policy: names.Policy, problems: list[str]
 ) -> dict[str, list[Node]]:
     """Return the nodes of each target by target name, and append any errors in `on` to `problems`."""
     targets = {}
@@ -107,9 +109,15 @@ def resolve_targets(
         except BadInput as error:
             problems += [f"on: {problem}" for problem in error.problems]
         else:
-            group = _NODE_GROUPS.get(selection) if isinstance(selection, str) else None
-            targets[str(name) if not name_problems else group or "+".join(node.name for node in nodes)] = nodes
+            targets[_name_selection(selection, nodes, policy) if name_problems else str(name)] = nodes
     return targets
+
+
+def _name_selection(selection: object, nodes: Sequence[Node], policy: names.Policy) -> str:
+    """Return the arm's name for a target that the user has not named, such as `replicas` or `pg2+pg3`."""
+    if isinstance(selection, str) and selection in _NODE_GROUPS:
+        return names.name_arm_under_policy(_NODE_GROUPS[selection], policy)
+    return "+".join(node.name for node in nodes)
 
 
 def _resolve_nodes(cluster: Cluster, roles: Mapping[str, str | None], selection: object) -> list[Node]:
@@ -120,6 +128,8 @@ def _resolve_nodes(cluster: Cluster, roles: Mapping[str, str | None], selection:
         if not nodes or (selection == "primary" and len(nodes) > 1):
             role_summary = _describe_roles(cluster, roles)
             raise BadInput(f"{selection!r} matches {len(nodes) or 'no'} running nodes: {role_summary}")
+        if selection != "primary":
+            _refuse_crashed_nodes(cluster, roles, selection, nodes)
         return nodes
     nodes = []
     for item in selection if isinstance(selection, list | tuple) and selection else [selection]:
@@ -133,6 +143,31 @@ def _resolve_nodes(cluster: Cluster, roles: Mapping[str, str | None], selection:
             raise BadInput(f"{node.name} does not respond: {_describe_roles(cluster, roles)}")
         nodes.append(node)
     return list(dict.fromkeys(nodes))
+
+
+def _refuse_crashed_nodes(
+    cluster: Cluster, roles: Mapping[str, str | None], group: str, running: Sequence[Node]
+) -> None:
+    """Raise BadInput if a node of the group "replicas" or "all" has crashed, so that only `running` would serve."""
+    lacks_primary = group == "all" and "primary" not in roles.values()
+    if crashed := find_crashed_nodes(_list_unresponsive_members(cluster, roles), includes_primary=lacks_primary):
+        first = f"cluster.node({crashed[0].name!r})"
+        raise BadInput(
+            f"{group!r} includes {join_with_and(node.name for node in crashed)}, which crashed (see `{first}.log()`); "
+            f"call `{first}.start()`, or pass `on={[node.name for node in running]}` to load only the running nodes"
+        )
+
+
+def list_omitted_nodes(cluster: Cluster, roles: Mapping[str, str | None], on: Targets) -> list[str]:
+    """Return the names of the unresponsive nodes, if a target is "replicas" or "all" and so leaves them out."""
+    selections = on.values() if isinstance(on, Mapping) else [on]
+    if not any(selection in ("replicas", "all") for selection in selections):
+        return []
+    return [node.name for node in _list_unresponsive_members(cluster, roles)]
+
+
+def _list_unresponsive_members(cluster: Cluster, roles: Mapping[str, str | None]) -> list[Node]:
+    return [node for node in cluster._member_nodes if roles[node.name] is None]
 
 
 def _describe_roles(cluster: Cluster, roles: Mapping[str, str | None]) -> str:

@@ -98,7 +98,9 @@ def load_test(
         on: "primary", "replicas", "all", a node or its name, or a list of nodes. To compare several targets, pass a
             dict of them by name. The targets then alternate in short turns, until each has been measured for
             `duration_s`. `run.answer` gives each target's change in throughput and latency against the first target,
-            with confidence intervals. Omit `on` for HTTP requests: the backend chooses the nodes.
+            with confidence intervals. Omit `on` for HTTP requests: the backend chooses the nodes. "replicas" and "all"
+            are refused if one of their nodes has crashed. They leave out any other node that does not respond, such
+            as one that you have killed, and the summary names it.
         vus: virtual users, each of which waits for its response before it sends the next request; 10 by default.
         rate: requests per second, sent whether or not earlier ones were served; in place of `vus`.
         duration_s: the measured seconds, which follow a warm-up of `warmup_s`. By default, the warm-up takes 0.5 s, or
@@ -193,6 +195,8 @@ def _open_run(request: ValidatedLoadTest) -> Iterator[Run]:
     with contextlib.ExitStack() as stack:
         with connection_reuse.reuse_connections(), run_labels.label_new_runs(request.label, request.note):
             run = stack.enter_context(run_on_existing_cluster(request.options, request.cluster))
+        if request.omitted_nodes:
+            run.update(omitted_nodes=request.omitted_nodes)
         stack.callback(_save_logs_after_operation_or_error, run, request, read_log_position(request.cluster))
         yield run
 

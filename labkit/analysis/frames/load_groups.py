@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
+from labkit._internal.names import shorten_arm_name
 from labkit.analysis.frames import compared_loads, node_time_series, request_table
 from labkit.analysis.frames.compared_loads import NO_NODE, REQUEST_METRICS, ComparedLoad
 from labkit.analysis.frames.request_stats import NOT_SENT
@@ -172,10 +173,16 @@ def _find_unpaired_series(by_workload: Mapping[str, Sequence[_Series]]) -> Itera
 
 def _list_series(titled: TitledList, *, is_only_title: bool) -> list[_Series]:
     loads = [load for run in titled.runs for load in compared_loads.list_loads(run)]
-    keys = [(load.workload, load.arm) for load in loads]
-    name = choose_column_naming(keys, titled.title, is_only_title=is_only_title)
-    loads = [replace(load, column=name(load.column), heading=name(load.heading)) for load in loads]
-    return list(group_by(loads, lambda load: (load.workload, load.arm)).values())
+    series = group_by(loads, lambda load: (load.workload, shorten_arm_name(load.arm)))
+    name = choose_column_naming(list(series), titled.title, is_only_title=is_only_title)
+    return [_name_series(of_arm, name) for of_arm in series.values()]
+
+
+def _name_series(loads: _Series, name: Callable[[str], str]) -> _Series:
+    """Give all loads of an arm one column. If only some runs have `round-robin` in the arm's name, omit that."""
+    columns = {load.column for load in loads}
+    column = loads[0].column if len(columns) == 1 else shorten_arm_name(loads[0].column)
+    return [replace(load, column=name(column), heading=name(load.heading)) for load in loads]
 
 
 def choose_column_naming(loads: Sequence[tuple[str, str]], title: str, *, is_only_title: bool) -> Callable[[str], str]:

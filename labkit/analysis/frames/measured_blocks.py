@@ -427,6 +427,12 @@ def list_result_blocks(run: Run) -> list[LoadBlock]:
     return [block for block in run._blocks_of(LoadBlock) if block.has_results]
 
 
+def find_recorded_arm(run: Run, arm: str) -> str:
+    """Return the name under which a run has recorded one of labkit's arms, which depends on the run's policy."""
+    short_name = shorten_arm_name(arm)
+    return short_name if any(block.arm == short_name for block in run._blocks_of(LoadBlock)) else arm
+
+
 def list_bottleneck_test_blocks(run: Run) -> list[LoadBlock]:
     """Return the blocks of the short extra rounds that look for the bottleneck.
 

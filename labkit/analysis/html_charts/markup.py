@@ -22,6 +22,7 @@ COLOURS["pale"] = "#dde1e6"  # for an empty share, such as idle cores; no series
 _ARM_TONES: dict[str, Tone] = {
     names.PRIMARY_ONLY: "blue",
     names.REPLICAS: "red",
+    names.shorten_arm_name(names.REPLICAS): "red",
     names.PRIMARY_ONLY_MORE_CONNECTIONS: "green",
 }
 

@@ -42,6 +42,7 @@ _ARM_COLOURS = {
     names.service_bypass_arm_name(names.PRIMARY_ONLY): SKY,
     names.service_bypass_arm_name(names.REPLICAS): ORANGE,
 }
+_COLOURS_BY_SHORT_NAME = {names.shorten_arm_name(arm): colour for arm, colour in _ARM_COLOURS.items()}
 _NON_SERVER_STYLES = {
     "host": (BLACK, "-"),
     "generator": (PURPLE, "-."),
@@ -91,7 +92,8 @@ _CYCLE_LENGTHS = range(16, 1025)
 
 def arm_colour(arm: str) -> str:
     """Return the colour of an arm, which is the same in every figure."""
-    return adapt_colour(_ARM_COLOURS.get(arm) or _OTHER_ARM_COLOURS[sum(arm.encode()) % len(_OTHER_ARM_COLOURS)])
+    standard_colour = _COLOURS_BY_SHORT_NAME.get(names.shorten_arm_name(arm))
+    return adapt_colour(standard_colour or _OTHER_ARM_COLOURS[sum(arm.encode()) % len(_OTHER_ARM_COLOURS)])
 
 
 def list_style_colours() -> list[str]:

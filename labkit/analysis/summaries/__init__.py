@@ -16,7 +16,7 @@ Wording and warnings that several experiments share belong here. Each experiment
     latency_changes          sentences on a change of latency between two arms
     load_comparison          the changes between a load before and a load after
     measures                 the names and units of key figures
-    run_conditions           memory limits, cpusets and concurrent loads
+    run_conditions           memory limits, cpusets, concurrent loads and omitted nodes
     run_warnings             the warnings of several runs, each listed once
     stalls                   periods in which no request succeeded
     line_wrapping            text wrapped to a terminal's width

@@ -1,4 +1,4 @@
-"""The conditions of a run, by label: memory limits, cpusets, concurrent loads, and a virtual machine around labkit.
+"""The conditions of a run, by label: limits, concurrent loads, omitted nodes, and a virtual machine around labkit.
 
 Conditions are not warnings, because a user usually chose them.
 """
@@ -12,13 +12,16 @@ from labkit.results.schema.run_record import ContainerLimits, Host
 from labkit.results.store import Run
 
 CONCURRENT_LOAD = "concurrent load"
+OMITTED_NODES = "left out of the load"
 # Parts of kernel names, as in 6.6.87.2-microsoft-standard-WSL2 and 6.10.14-linuxkit. WSL1 has 4.4.0-19041-Microsoft.
 _VIRTUAL_MACHINES = {"-microsoft-standard": "WSL2", "-linuxkit": "Docker Desktop"}
 
 
 def describe_conditions(run: Run) -> dict[str, str]:
-    """Describe the limits and the concurrent loads that a run has recorded."""
+    """Describe the limits, the omitted nodes and the concurrent loads that a run has recorded."""
     conditions = describe_limits(run.record.container_limits, [node.name for node in run.record.nodes])
+    if run.record.omitted_nodes:
+        conditions[OMITTED_NODES] = f"{join_with_and(run.record.omitted_nodes)}, which did not respond"
     loads = dict.fromkeys(
         f"{load.workload} on {format_arm_with_article(load.target)}{' (part of the time)' if load.is_partial else ''}"
         for load in run.record.concurrent_loads

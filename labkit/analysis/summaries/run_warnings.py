@@ -9,7 +9,7 @@ from labkit._internal.number_formatting import format_min_to_max, format_percent
 from labkit.analysis.formatting import describe_validity_problems
 from labkit.analysis.frames.host_cpu import describe_disturbed_turns, name_other_programs, summarize_cpu_interference
 from labkit.analysis.summaries.caveats import SHARED_CPU_TAG, SHORT_LOAD_TAGS, describe_short_loads
-from labkit.analysis.summaries.run_conditions import CONCURRENT_LOAD, describe_conditions
+from labkit.analysis.summaries.run_conditions import CONCURRENT_LOAD, OMITTED_NODES, describe_conditions
 from labkit.results.schema.answer import format_condition
 from labkit.results.store import Run
 
@@ -61,7 +61,7 @@ def group_conditions(runs: Mapping[str, Run]) -> dict[str, str | None]:
             notes[f"{label.capitalize()} in {'; '.join(names)}: {value}."] = None
         else:
             notes[format_condition(label, value)] = (
-                None if label == CONCURRENT_LOAD else make_condition_key(label, value)
+                None if label in (CONCURRENT_LOAD, OMITTED_NODES) else make_condition_key(label, value)
             )
     return notes
 

@@ -12,7 +12,7 @@ from labkit._internal.number_formatting import (
 from labkit.analysis import frames
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.host_cpu import name_other_programs, pooled_cpu_usage
-from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.frames.measured_blocks import find_recorded_arm, list_result_blocks
 from labkit.analysis.html_charts import Bar, BarChart, ChangeChart, Chart, StackedCharts
 from labkit.analysis.summaries import paired_changes
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, is_too_wide_to_grade
@@ -29,7 +29,9 @@ def _read_throughput_changes(run: Run) -> list[KeyFigure]:
     """
     if frames.is_open(run):
         raise LookupError(REPLICAS)
-    rows = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
+    rows = paired_changes.build_arm_comparison_rows(
+        run, find_recorded_arm(run, REPLICAS), PRIMARY_ONLY, "requests_per_s"
+    )
     if not rows:
         raise LookupError(REPLICAS)
     return rows
@@ -90,7 +92,7 @@ def build_speedup_chart(run: Run, *, show_linear: bool = True) -> Chart:
 
 def _build_throughput_and_latency_chart(run: Run) -> Chart:
     """Chart the replicas' throughput against the primary's, and below it the changes of p50 and p99."""
-    rows = paired_changes.build_throughput_and_latency_rows(run, REPLICAS, PRIMARY_ONLY)
+    rows = paired_changes.build_throughput_and_latency_rows(run, find_recorded_arm(run, REPLICAS), PRIMARY_ONLY)
     latencies = ChangeChart([*rows["p50_ms"], *rows["p99_ms"]], (arm_label(PRIMARY_ONLY), arm_label(REPLICAS)))
     return StackedCharts([build_speedup_chart(run), latencies])
 

@@ -6,7 +6,7 @@ from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit._internal.number_formatting import format_number, format_percent, format_quantity
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
-from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.frames.measured_blocks import find_recorded_arm, list_result_blocks
 from labkit.analysis.summaries import paired_changes
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, is_too_wide_to_grade
 from labkit.results.schema import LoadBlock
@@ -21,14 +21,17 @@ def _select_load_blocks(run: Run, budget: str, arm: str) -> list[LoadBlock]:
 
     Raises IndexError if there are none.
     """
-    blocks = [block for block in list_result_blocks(run) if (block.budget, block.arm) == (budget, arm)]
+    key = budget, find_recorded_arm(run, arm)
+    blocks = [block for block in list_result_blocks(run) if (block.budget, block.arm) == key]
     first = blocks[0].workload
     return [block for block in blocks if block.workload == first]
 
 
 def _read_throughput_change(run: Run, budget: str) -> KeyFigure:
     workload = _select_load_blocks(run, budget, REPLICAS)[0].workload
-    rows = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
+    rows = paired_changes.build_arm_comparison_rows(
+        run, find_recorded_arm(run, REPLICAS), PRIMARY_ONLY, "requests_per_s"
+    )
     return next(row for row in rows if row.label == search_hit_ratio.workload_label(run, workload))
 
 

@@ -6,6 +6,7 @@ from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit._internal.number_formatting import format_number, format_relative_change
 from labkit.analysis import frames
 from labkit.analysis.formatting import format_row_interval
+from labkit.analysis.frames.measured_blocks import find_recorded_arm
 from labkit.analysis.summaries import paired_changes
 from labkit.analysis.summaries.explain_diagnosis import TimingDiagnosis, list_scan_types
 from labkit.course.lessons.read_scaling import build_speedup_chart
@@ -21,7 +22,9 @@ _UNEXPLAINED = MeasuredAnswer(None, "No statement was run with EXPLAIN on both s
 def _answer_relative_throughput(run: Run) -> MeasuredAnswer:
     if frames.is_open(run):
         return MeasuredAnswer(None, "At a fixed rate both arms have the same throughput: compare their latencies.")
-    row = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
+    row = paired_changes.build_arm_comparison_rows(
+        run, find_recorded_arm(run, REPLICAS), PRIMARY_ONLY, "requests_per_s"
+    )[0]
     if row.change is None or is_too_wide_to_grade(row):
         return MeasuredAnswer(None, "The rounds vary too much.")
     rates = f"The primary alone served {format_number(row.before)} requests a second, the replicas"

@@ -40,12 +40,13 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
         prepare_read_load(p, run, cluster, seconds, executor, activity=activity) as reads,
     ):
         ((name, load),) = reads.workloads.items()
+        ((arm, serving),) = reads.serving.items()
         blocks = replace(reads, warmup_s=warmup_s)
 
         def trial_passes(rate: float, phase: str) -> bool:
-            cell = BlockSchedulePosition(workload=name, arm=str(p.arm), round=len(run.blocks), phase=phase)
+            cell = BlockSchedulePosition(workload=name, arm=str(arm), round=len(run.blocks), phase=phase)
             arrivals = OpenLoop(rate, p.arrival, p.max_in_flight)
-            block = blocks.run_block(ScheduledBlock(cell, load, reads.serving[p.arm], arrivals, p.trial_s))
+            block = blocks.run_block(ScheduledBlock(cell, load, serving, arrivals, p.trial_s))
             reasons = _list_failure_reasons(run, block, p.p99_limit_ms)
             run.record_blocks(block.with_changes(holds=not reasons, reasons=reasons))
             return not reasons

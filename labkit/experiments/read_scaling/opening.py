@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS, remove_budget_suffix
 from labkit.analysis.frames import compared_loads, search_hit_ratio
-from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.frames.measured_blocks import find_recorded_arm, list_result_blocks
 from labkit.analysis.frames.saturation_rules import Saturation, find_saturations
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import paired_changes, read_sentences
@@ -68,7 +68,7 @@ def describe_primary_cpu(run: Run) -> str:
     workload = list_result_blocks(run)[0].workload
     loads = [load for load in compared_loads.list_loads(run) if load.workload == workload]
     cpu = {load.arm: load.read_figure(primary, "cpu_percent") for load in loads}
-    before, after = cpu.get(PRIMARY_ONLY, math.nan), cpu.get(REPLICAS, math.nan)
+    before, after = cpu.get(PRIMARY_ONLY, math.nan), cpu.get(find_recorded_arm(run, REPLICAS), math.nan)
     if math.isnan(before) or math.isnan(after):
         return ""
     span = read_sentences.format_cpu_span(before, after)
@@ -79,7 +79,7 @@ def describe_primary_cpu(run: Run) -> str:
 
 def find_limits(run: Run) -> dict[str, Saturation]:
     """Return each workload's limit on the primary alone, or the load generator if that limited the replicas."""
-    on_replicas = find_saturations(run, REPLICAS)
+    on_replicas = find_saturations(run, find_recorded_arm(run, REPLICAS))
     return find_saturations(run, PRIMARY_ONLY) | {
         workload: limit for workload, limit in on_replicas.items() if limit.kind == "generator"
     }
@@ -88,7 +88,8 @@ def find_limits(run: Run) -> dict[str, Saturation]:
 def _build_cpu_quota_row(run: Run) -> KeyFigure | None:
     """Return the summary row that compares replicas and primary under a CPU quota; None if that was not measured."""
     result = _find_cpu_quota_comparison(run)
-    changes = compare.compare_arm_pair(run, result.workload, REPLICAS, PRIMARY_ONLY) if result else {}
+    replicas = find_recorded_arm(run, REPLICAS)
+    changes = compare.compare_arm_pair(run, result.workload, replicas, PRIMARY_ONLY) if result else {}
     if not result or not changes:
         return None
     label = search_hit_ratio.workload_label(run, result.workload)

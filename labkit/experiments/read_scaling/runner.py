@@ -76,10 +76,11 @@ def _compare_under_quota(reads: PreparedLoad, cluster: Cluster, p: ReadScaling) 
     """Compare primary and replicas in interleaved blocks with a CPU quota per node, or record why that was skipped."""
     (name, load), *_ = reads.workloads.items()
     workload, cpus = cpu_quota.format_workload_label(name, p.quota_cpus), p.quota_cpus
-    serving = {arm: reads.serving[arm] for arm in (PRIMARY_ONLY, REPLICAS) if arm in reads.serving}
+    replicas = REPLICAS.rename_for_policy(p.policy)
+    serving = {arm: reads.serving[arm] for arm in (PRIMARY_ONLY, replicas) if arm in reads.serving}
     reason = f"it needs the arms {PRIMARY_ONLY} and {REPLICAS}"
     if len(serving) == 2:
-        reason = cpu_quota.explain_quota_unavailable(p.provider, len(serving[REPLICAS].nodes), cpus)
+        reason = cpu_quota.explain_quota_unavailable(p.provider, len(serving[replicas].nodes), cpus)
     if reason:
         _record_skipped_quota_comparison(reads.run, workload, cpus, reason)
         return

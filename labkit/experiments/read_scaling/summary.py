@@ -4,7 +4,7 @@ from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE_CONNECTIONS, 
 from labkit._internal.number_formatting import finite_or_none, format_duration
 from labkit.analysis import frames
 from labkit.analysis.formatting import arm_label, format_arm_with_article, is_plural_arm
-from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.frames.measured_blocks import find_recorded_arm, list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.html_charts import ChangeChart, Chart
 from labkit.analysis.statistics import compare
@@ -83,9 +83,13 @@ def _build_summary(run: Run) -> Answer:
         ),
     )
     summary = _add_latency_changes(run, pair, summary)
-    if run.record.interleaved and (pair.against, pair.arm) == (PRIMARY_ONLY, REPLICAS) and not frames.is_open(run):
+    if run.record.interleaved and _is_move_to_replicas(run, pair) and not frames.is_open(run):
         summary = opening.rewrite_summary(run, summary, main_rows)
     return opening.add_skipped_quota(run, summary)
+
+
+def _is_move_to_replicas(run: Run, pair: ArmComparison) -> bool:
+    return (pair.against, pair.arm) == (PRIMARY_ONLY, find_recorded_arm(run, REPLICAS))
 
 
 def _add_latency_changes(run: Run, pair: ArmComparison, summary: Answer) -> Answer:
@@ -197,7 +201,7 @@ def _build_script_latency_notes(run: Run) -> list[str]:
 def _build_original_report_notes(run: Run, pair: ArmComparison) -> list[str]:
     """Return a note with the gain in the 2023 homework report that labkit reproduces, if this run is comparable."""
     if (
-        (pair.against, pair.arm) != compare.ARMS
+        not _is_move_to_replicas(run, pair)
         or frames.is_open(run)
         or not (result := read_load_summary.describe_reference_report_gain(run))
     ):

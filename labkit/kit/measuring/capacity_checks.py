@@ -66,12 +66,15 @@ def check_resource_limits(p: ServerParameters) -> None:
 
 
 def resolve_nodes_per_arm(p: ReadLoadParameters, cluster: Cluster) -> Mapping[Arm, ServingNodes]:
-    """Return the nodes and the connection count of each measured arm.
+    """Return the nodes and the connection count of each measured arm, under the name that the run records.
 
     Raises BadInput if an arm is invalid for this cluster, or has too few or too many connections for its nodes.
     """
+    policy = p.balancing_policy
     with reuse_connections():  # Close them before the check, which would count them as taken.
-        arms = {arm: resolve_arm(arm, cluster, p.connections, p.balancing_policy) for arm in p.measured_arms}
+        arms = {
+            arm.rename_for_policy(policy): resolve_arm(arm, cluster, p.connections, policy) for arm in p.measured_arms
+        }
     check_connection_counts(p, arms)
     return arms
 

@@ -11,8 +11,9 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from labkit._internal.names import Policy
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_quantity, join_with_and
 from labkit._internal.remedies import make_text_remedy
+from labkit.clusters.providers.crashes import find_crashed_nodes
 from labkit.errors import BadInput
 from labkit.loadgen.generator.targets import Target, compute_even_share
 from labkit.loadgen.routing.arms import Arm
@@ -85,5 +86,14 @@ def select_nodes_for_arm(arm: Arm, cluster: Cluster) -> list[Node]:
             f"cluster {cluster.name} has {len(replicas)} up",
             remedy=make_text_remedy("choose other arms"),
         )
+    if arm.replicas == "all":
+        _refuse_crashed_replicas(arm, cluster, replicas)
     chosen = replicas if arm.replicas == "all" else replicas[: arm.replicas]
     return [*([cluster.primary()] if arm.primary else []), *chosen]
+
+
+def _refuse_crashed_replicas(arm: Arm, cluster: Cluster, running: Sequence[Node]) -> None:
+    others = [node for node in cluster.nodes if node not in running]
+    if crashed := find_crashed_nodes(others, includes_primary=False):
+        reason = f"arm {arm} includes {join_with_and(node.name for node in crashed)}, which crashed"
+        raise BadInput(reason, remedy=cluster._make_remedy("up", "starts the stopped nodes"))

@@ -1,6 +1,6 @@
 """The arms of read experiments: which nodes serve reads, over how many connections. Imports no database driver."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from labkit._internal import names
@@ -32,6 +32,10 @@ class Arm(str):
         if self.replicas == "all":
             return 0 if self.primary else 1
         return self.replicas
+
+    def rename_for_policy(self, policy: names.Policy) -> Arm:
+        """Return this arm with the name that a run under `policy` records."""
+        return replace(self, name=names.name_arm_under_policy(self.name, policy))
 
     def count_nodes(self, replicas: int) -> int:
         """Return how many nodes serve reads in a cluster with `replicas` replicas."""

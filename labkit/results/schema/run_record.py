@@ -314,6 +314,7 @@ class RunRecord[B: Block](StoredModel):
     out_of_memory_kills: list[OutOfMemoryKill] = []
     container_limits: dict[str, ContainerLimits] = {}  # only the nodes and containers that have a limit
     concurrent_loads: list[ConcurrentLoad] = []
+    omitted_nodes: list[str] = []  # the unresponsive nodes that a load test on "replicas" or "all" has left out
     setting_changes: list[SettingChange] = []
     load_writes: bool | None = None  # whether the workload of the load blocks writes; None: not recorded
     configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
@@ -377,6 +378,7 @@ class UpdatableRunFields(TypedDict, total=False):
     out_of_memory_kills: Sequence[OutOfMemoryKill]
     container_limits: Mapping[str, ContainerLimits]
     concurrent_loads: Sequence[ConcurrentLoad]
+    omitted_nodes: Sequence[str]
     setting_changes: Sequence[SettingChange]
     load_writes: bool
     configured: Mapping[str, ServerConfiguration]

@@ -1,5 +1,7 @@
 """A node goes down during a load: requests fail at once, the other nodes serve, and the run reports the outage."""
 
+import os
+import signal
 import time
 from dataclasses import replace
 
@@ -9,11 +11,14 @@ from fixtures.loads import DATA, a_spec, targets
 
 import labkit
 from labkit.analysis.frames.node_outages import find_outages
+from labkit.analysis.notebook_figures import build_figure_records
 from labkit.analysis.statistics.bottleneck import bottleneck
 from labkit.clusters.waiting import wait_until
 from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.loadgen.generator import records, target_selection
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
+from labkit.loadgen.routing import select_nodes_for_arm
+from labkit.loadgen.routing.arms import REPLICAS
 from labkit.loadgen.workloads.get_user import GetUserWorkload
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
@@ -129,6 +134,7 @@ def test_run_fails_when_a_replica_dies_even_if_requests_avoid_that_replica(
     monkeypatch.setattr(PreparedLoad, "run_block", drive_with_one_outage)
     run = labkit.run(experiment, **ONE_ROUND | options)
     (outage,) = find_outages(run)
+    assert experiment == "service" or set(run.table()["arm"]) == {"replicas"}  # round-robin did not run
     assert (outage.node, outage.is_injected) == ("pg3", False)
     assert 0 < outage.down_s <= outage.load_s
     assert not run.passed
@@ -191,3 +197,40 @@ def test_dead_unused_node_and_terminated_sampler_session_do_not_count_as_outages
         )
     assert find_outages(load.run) == []
     assert load.run.passed, load.run.problem
+
+
+def crash(node, how=signal.SIGKILL):
+    os.kill(node.control.pid(), how)
+    wait_until(lambda: not node.control.running(), 20, "the server to exit")
+
+
+def test_load_is_refused_after_a_crash_and_names_the_nodes_that_labkit_has_ended(own_cluster):
+    def load(on):
+        cluster = labkit.kit.up_down.find_cluster(own_cluster.name)  # new objects, as in another process
+        return labkit.load_test(cluster, "SELECT 1", on=on, vus=2, duration_s=0.5)
+
+    pg1, _, pg3 = own_cluster.nodes
+    pg3.kill()
+    run = load("all")
+    assert (run.blocks[0].arm, run.blocks[0].nodes, run.record.omitted_nodes) == ("all-nodes", ["pg1", "pg2"], ["pg3"])
+    assert "pg3, which did not respond" in str(run.answer)
+    assert {row["series"] for row in build_figure_records(run, run.answer)} == {"script, all nodes, without pg3"}
+
+    for how in (signal.SIGKILL, signal.SIGQUIT):  # Only SIGQUIT removes postmaster.pid.
+        pg3.start()
+        crash(pg3, how)
+        with pytest.raises(labkit.BadInput, match=r"pg3, which crashed.*on=\['pg2'\]"):
+            load({"before": "primary", "after": "replicas"})
+    with pytest.raises(labkit.BadInput, match="pg3, which crashed"):
+        labkit.background_load(own_cluster, "SELECT 1", on="all")
+    with pytest.raises(labkit.BadInput, match="pg3, which crashed"):
+        select_nodes_for_arm(REPLICAS, own_cluster)
+    labkit.background_load(own_cluster, "SELECT 1", on=["pg2"])
+
+    pg3.start()
+    own_cluster.wait_streaming()
+    crash(pg1)
+    with pytest.raises(labkit.BadInput, match="pg1, which crashed"):
+        load("all")
+    own_cluster.failover()
+    assert load("all").record.omitted_nodes == ["pg1"]

@@ -5,6 +5,7 @@ import pandas as pd
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit._internal.number_formatting import format_number
 from labkit.analysis import frames
+from labkit.analysis.frames.measured_blocks import find_recorded_arm
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries.paired_changes import build_arm_comparison_rows
@@ -33,7 +34,8 @@ def _classify_throughput_change(run: Run) -> set[str]:
     Only the first workload counts. `unknown` is accepted if the difference is not significant or under 10 %, or if
     other programs used the CPU during the run.
     """
-    comparisons = filter_rows(compare.arms(run, ["requests_per_s"]), arm=REPLICAS, against=PRIMARY_ONLY)
+    replicas = find_recorded_arm(run, REPLICAS)
+    comparisons = filter_rows(compare.arms(run, ["requests_per_s"]), arm=replicas, against=PRIMARY_ONLY)
     if comparisons.empty:
         raise build_missing_data_error(run, "what replicas change", "with both arms measures it")
     first = next(iter_rows(comparisons))
@@ -106,7 +108,7 @@ def _build_throughput_change_worksheet(run: Run) -> RunResultsTable:
             "none" if row.change is None else _format_change(row.change),
             "none" if row.low is None or row.high is None else _format_interval(row.low, row.high),
         ]
-        for row in build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[:1]
+        for row in build_arm_comparison_rows(run, find_recorded_arm(run, REPLICAS), PRIMARY_ONLY, "requests_per_s")[:1]
     ]
     headers = ["query", "primary alone", "replicas", "change", "95 % confidence interval"]
     return RunResultsTable("Requests per second.", headers, rows, {"ANSWER": _DIRECTIONS})
