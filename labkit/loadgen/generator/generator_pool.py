@@ -287,19 +287,6 @@ class GeneratorPool:
         self._initialised.clear()
         self._background_jobs = [(future, spec) for future, spec in self._background_jobs if not future.done()]
 
-    def run_job[S: StoppableSpec, T](
-        self,
-        run: Callable[[S], T],
-        spec: S,
-        while_waiting: Callable[[], None],
-        on_start: Callable[[int], None] | None = None,
-    ) -> T:
-        """Run `run(spec)` on one worker, and return its result. Raises LoadError, KeyboardInterrupt.
-
-        `on_start` gets the time that a local worker passes to `publish_start_time`.
-        """
-        return self._run_jobs(run, spec, 1, while_waiting, on_start)[0]
-
     def run_on_each_worker[S: StoppableSpec, T](
         self,
         run: Callable[[S, LocalWorker], T | None],
@@ -307,16 +294,15 @@ class GeneratorPool:
         while_waiting: Callable[[], None] = lambda: None,
         on_start: Callable[[int], None] | None = None,
     ) -> list[T]:
-        """Run `run(spec, worker)` once on each local worker, like `run_job`. Return the results that are not None.
+        """Run `run(spec, worker)` once on each local worker. Return the results that are not None.
 
-        `run` must call `worker.wait_for_others`, so that no worker can take two of the jobs.
+        `run` must call `worker.wait_for_others`, so that no worker can take two of the jobs. `on_start` gets the time
+        that a worker passes to `publish_start_time`. Raises LoadError, KeyboardInterrupt.
         """
         self._stall.seen.reset()
         self._stall.end.reset()
         try:
-            results = dict(
-                self._run_jobs(partial(local_worker.run_as_worker, run), spec, self.shards, while_waiting, on_start)
-            )
+            results = dict(self._run_jobs(partial(local_worker.run_as_worker, run), spec, while_waiting, on_start))
         finally:
             if self._barrier.broken:
                 self._barrier.reset()
@@ -326,7 +312,6 @@ class GeneratorPool:
         self,
         run: Callable[[S], T],
         spec: S,
-        count: int,
         while_waiting: Callable[[], None],
         on_start: Callable[[int], None] | None,
     ) -> list[T]:
@@ -335,7 +320,7 @@ class GeneratorPool:
         futures: list[Future[T]] = []
         try:
             with interrupts.defer_interrupts():  # Jobs would wait at the barrier for one that was never submitted.
-                futures += [self.submit_job(run, spec) for _ in range(count)]
+                futures += [self.submit_job(run, spec) for _ in range(self.shards)]
             if on_start and (start_ns := self._wait_for_start_time(futures)):
                 on_start(start_ns)
             while concurrent.futures.wait(futures, timeout=0.25).not_done:

@@ -125,7 +125,7 @@ def test_job_that_any_other_executor_repeats_runs_once(load: LoadSpec) -> None:
         GeneratorPool(1, executor) as generators,
         pytest.raises(LoadError, match="twice"),
     ):
-        generators.run_job(started.append, load, lambda: None)
+        generators.submit_job(started.append, load).result()
     assert started == [load]
 
 

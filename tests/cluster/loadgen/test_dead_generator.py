@@ -91,7 +91,6 @@ USES = {
     "preloading": lambda pool, spec: pool.preload([spec.workload]),
     "block": lambda pool, spec: pool.run_sharded_load(spec),
     "turn": lambda pool, spec: pool.run_on_each_worker(print, spec),
-    "job": lambda pool, spec: pool.run_job(run_load, spec, lambda: None),
     "background job": lambda pool, spec: BackgroundJob(pool, run_load, spec, 5.0),
     "executor of the user": lambda pool, _spec: GeneratorPool(1, pool._executor),
 }
