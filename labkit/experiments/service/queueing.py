@@ -39,11 +39,6 @@ def multi_server_rates(service_s: float, count: int, max_requests: int) -> Vecto
     return np.minimum(np.arange(1, max_requests + 1), count) / service_s
 
 
-def combine_stations(one: Vector, other: Vector) -> Vector:
-    """Return the rates of the single station that is equivalent to two in series. The inputs have equal length."""
-    return _solve_two_station_throughput(one, other, np.arange(1, len(one) + 1))
-
-
 def _solve_two_station_throughput(one: Vector, other: Vector, requests: npt.NDArray[np.int64]) -> Vector:
     """Return the throughput for each given number of requests that circulate between two stations."""
     in_one, in_other = (np.concatenate([[0.0], -np.cumsum(np.log(rates))]) for rates in (one, other))
@@ -58,8 +53,7 @@ def solve_closed_model(users: int, think_s: float, rates: Vector) -> SteadyState
     """Solve a closed model, in which `users` alternate between thinking and a request to the pool.
 
     `rates` is the pool's requests/s with 1, 2, … of its connections in use, up to all of them. The result is exact for
-    exponential service times (as `combine_stations` assumes), and a close approximation otherwise; see
-    tests/unit/experiments/test_queueing.py.
+    exponential service times, and a close approximation otherwise; see tests/unit/experiments/test_queueing.py.
     """
     in_pool = np.arange(users + 1)
     rate = np.concatenate([[0.0], rates[np.minimum(in_pool[1:], len(rates)) - 1]])

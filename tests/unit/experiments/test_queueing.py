@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from labkit.experiments.service import queueing
 from labkit.experiments.service.queueing import (
     bound_added_service_time_s,
-    combine_stations,
     multi_server_rates,
     solve_closed_model,
     solve_open_model,
@@ -60,9 +59,7 @@ def test_open_model_has_no_steady_state_above_pool_capacity() -> None:
 def test_server_plus_delay_station_matches_the_machine_repairman_model(
     connections: int, busy_s: float, elsewhere_s: float
 ) -> None:
-    rates = combine_stations(
-        multi_server_rates(busy_s, 1, connections), multi_server_rates(elsewhere_s, connections, connections)
-    )
+    rates = queueing._predict_pool_throughput(np.arange(1, connections + 1), busy_s, elsewhere_s, crowding=0)
     idle = erlang_b(elsewhere_s / busy_s, connections)  # every connection is at the delay station
     assert rates[-1] == pytest.approx((1 - idle) / busy_s, rel=1e-6)
 
@@ -72,7 +69,8 @@ def test_server_plus_delay_station_matches_the_machine_repairman_model(
 def test_two_combined_stations_match_mean_value_analysis(
     users: int, think_s: float, one_s: float, other_s: float
 ) -> None:
-    rates = combine_stations(multi_server_rates(one_s, 1, users), multi_server_rates(other_s, 1, users))
+    one, other = multi_server_rates(one_s, 1, users), multi_server_rates(other_s, 1, users)
+    rates = queueing._solve_two_station_throughput(one, other, np.arange(1, users + 1))
     found = solve_closed_model(users, think_s, rates)
     assert found.per_s == pytest.approx(mva(users, think_s, one_s, other_s), rel=1e-6)
     assert found.latency_s + think_s == pytest.approx(users / found.per_s, rel=1e-6)  # Little's law
@@ -154,9 +152,7 @@ def simulated(
 )
 def test_closed_model_matches_a_discrete_event_simulation(users: int, think_s: float, connections: int) -> None:
     busy_s, elsewhere_s = 200e-6, 500e-6
-    pool = combine_stations(
-        multi_server_rates(busy_s, 1, connections), multi_server_rates(elsewhere_s, connections, connections)
-    )
+    pool = queueing._predict_pool_throughput(np.arange(1, connections + 1), busy_s, elsewhere_s, crowding=0)
     found = solve_closed_model(users, think_s, pool)
     per_s, wait_s = simulated(users, think_s, connections, busy_s, elsewhere_s)
     assert found.per_s == pytest.approx(per_s, rel=0.03)
