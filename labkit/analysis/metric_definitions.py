@@ -61,7 +61,7 @@ class MetricDefinition:
     columns: tuple[str, ...]
     hint: str
     frame: Literal["per_second", "resources", "ecdf", "waits"] = "resources"
-    nodes: Literal["servers", "host", ""] = "servers"  # whose samples to draw; "" for both
+    nodes: Literal["servers", "host"] = "servers"  # whose samples to draw
     lines: tuple[str, ...] = ()
     providers: tuple[str, ...] = (*_OWN, "attach")  # the providers that can measure the metric
     optional: bool = False

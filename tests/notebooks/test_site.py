@@ -22,7 +22,7 @@ from fixtures.optional_programs import needs
 from nbformat.v4 import new_code_cell, new_notebook, new_output
 from sphinx.search.en import SearchEnglish
 
-from labkit import frames, plots
+from labkit import compare, frames, plots
 from labkit._internal import paths
 from labkit.analysis import run_kinds
 from labkit.analysis.report import report, run_report
@@ -259,7 +259,7 @@ def test_unreadable_run_gets_a_card_with_the_reason(site: Path) -> None:
 def test_hovering_over_a_bar_shows_its_value(recorded_run: Run, browser: Browser, tmp_path: Path) -> None:
     """Use a standalone report. Text in figures must have the same contrast as other text."""
     rounds = frames.rounds(recorded_run)
-    sheets = [plots.headline(rounds, rounds[:0]), plots.beside(frames.ecdf(recorded_run), plots.ECDF)]
+    sheets = [plots.headline(rounds, rounds[:0]), plots.differences(compare.arms(recorded_run))]
     drawn = [new_output("display_data", data, metadata=more) for data, more in (s._repr_mimebundle_() for s in sheets)]
     nbformat.write(new_notebook(cells=[new_code_cell("figures", outputs=drawn)]), tmp_path / "drawn.ipynb")
     page = report.export_notebook_as_html(tmp_path / "drawn.ipynb", tmp_path / "drawn.html")

@@ -25,7 +25,6 @@ class Line(NamedTuple):
 
     x: node_time_series.Float64Array
     y: node_time_series.Float64Array
-    rounds: node_time_series.Float64Array
 
 
 def read_rows(run: Run, metric: MetricDefinition, *, binned: bool = False) -> pd.DataFrame:
@@ -50,9 +49,8 @@ def choose_lines(frame: pd.DataFrame, metric: MetricDefinition, hidden: Collecti
 def split_into_lines(rows: pd.DataFrame, metric: MetricDefinition, hidden: Collection[str] = ()) -> dict[str, Line]:
     """Split one plot's rows from `select_series` into lines, keyed by each line's name."""
     x = rows["latency_ms" if metric.frame == "ecdf" else "second"].to_numpy(float)
-    rounds = pd.factorize(rows["round"])[0] if "round" in rows else np.zeros(len(rows))
     names, order = rows["line"].to_numpy(), np.argsort(x, kind="stable")
-    points = np.array([x, rows["value"], rounds])[:, order]
+    points = np.array([x, rows["value"]])[:, order]
     shown = [name for name in dict.fromkeys(names) if not (metric.is_per_node and name in hidden)]
     return {name: Line(*points[:, names[order] == name]) for name in shown}
 
@@ -69,8 +67,6 @@ def select_series(frame: pd.DataFrame, metric: MetricDefinition) -> pd.DataFrame
             rows = rows.groupby([*keys, "line"], sort=False, as_index=False)[["value"]].sum(min_count=1)
     else:
         rows = frame[frame["share"] >= MIN_ECDF_SHARE] if metric.frame == "ecdf" else frame
-        if "failures_per_minute" not in rows:  # a frame that the user has saved or built
-            rows = rows.rename(columns={"errors_per_minute": "failures_per_minute"})
         curves = ["conditions"] if "conditions" in rows else []  # of `compare.tabulate_latency_ecdfs`
         rows = rows.melt([*keys, *curves], list(metric.columns), var_name="line")
         rows["line"] = rows["conditions"] if curves else rows["line"].map(line_by_column)
@@ -78,11 +74,9 @@ def select_series(frame: pd.DataFrame, metric: MetricDefinition) -> pd.DataFrame
 
 
 def select_sample_rows(frame: pd.DataFrame, metrics: Sequence[str], nodes: str) -> pd.DataFrame:
-    """Return the rows of `resources` or `not_measured` for `metrics`. `nodes` is "servers", "host", or "" for both."""
-    selected = frame["metric"].isin(metrics)
-    if nodes:
-        selected &= (frame["node"] == "host") == (nodes == "host")
-    return frame[selected]
+    """Return the rows of `resources` or `not_measured` for `metrics`. `nodes` is "servers" or "host"."""
+    is_wanted_node = (frame["node"] == "host") == (nodes == "host")
+    return frame[frame["metric"].isin(metrics) & is_wanted_node]
 
 
 def sort_lines(names: Iterable[str], metric: MetricDefinition) -> list[str]:

@@ -32,12 +32,3 @@ def label_nodes_of_runs(runs: Sequence[Run]) -> dict[str, str]:
     labels = {node.name: f"{node.name} ({node.role})" if node.role else node.name for node in nodes}
     loads = (load for run in runs for _, load in by_node(run).groupby(["workload", "arm"], sort=False))
     return labels | label_nodes(loads)
-
-
-def label_changed_nodes(samples: pd.DataFrame) -> dict[str, str]:
-    """Map each node whose role changed to its label from `label_nodes`, given rows of `resources`."""
-    rows = samples[samples["metric"] == "in_recovery"].sort_values("second", kind="stable")
-    rows = rows.assign(role=rows["value"].map({0: "primary", 1: "replica"}))
-    keys = [key for key in ("run", "workload", "arm") if key in rows]
-    labels = label_nodes(load for _, load in rows.groupby(keys, sort=False))
-    return {node: label for node, label in labels.items() if "→" in label}

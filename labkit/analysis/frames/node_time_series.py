@@ -74,14 +74,14 @@ def read_samples(run: Run) -> pd.DataFrame:
         samples = tabulate_resources_in_blocks(run, [_to_load_block(block) for block in trials])
     if (samples["metric"] == "pool_acquires_per_s").any():
         samples = pd.concat([samples, http_service.pool_wait_over_time(samples)], ignore_index=True)
-    return drop_invalid_lag(samples)
+    return _drop_invalid_lag(samples)
 
 
-def drop_invalid_lag(samples: pd.DataFrame) -> pd.DataFrame:
+def _drop_invalid_lag(samples: pd.DataFrame) -> pd.DataFrame:
     """Return rows of `resources` without the lag of a node that is a primary by then, and without stale lag_s."""
     samples = samples.reset_index(drop=True)
     rows = samples[samples["metric"].isin([*_LAG_METRICS, "in_recovery"])].sort_values("second", kind="stable")
-    keys = [rows[key] for key in ("run", "workload", "arm", "node") if key in rows]
+    keys = [rows[key] for key in ("workload", "arm", "node")]
     # After a failover, the old primary may still report the lag of its successor's replication slot.
     is_primary = rows["value"].where(rows["metric"] == "in_recovery").groupby([*keys, rows["round"]]).ffill().eq(0)
     # Older releases stored the same `replay_lag` again while a replica sent no feedback.

@@ -92,7 +92,7 @@ def over_time(
         if has_nonzero_value:
             views[metric.name] = _build_panels(load, metric, lines)
             continue
-        note = _explain_undrawn_metric(load, metric, values, missing)
+        note = _explain_undrawn_metric(load, metric, values, missing, is_requested=bool(metrics))
         if note is not None:
             titles_by_note.setdefault(note, []).append(metric.title)
     footnotes = [f"{' · '.join(titles)}: {note}." for note, titles in titles_by_note.items()]
@@ -122,7 +122,12 @@ def _concatenate_values(lines: LinesByPlot) -> FloatArray:
 
 
 def _explain_undrawn_metric(
-    load: _LoadTimeSeries, metric: MetricDefinition, values: FloatArray, missing: dict[str, list[str]]
+    load: _LoadTimeSeries,
+    metric: MetricDefinition,
+    values: FloatArray,
+    missing: dict[str, list[str]],
+    *,
+    is_requested: bool,
 ) -> str | None:
     """Explain why a metric has no chart; None if no reader would expect one. `missing` lists nodes by reason."""
     if np.isfinite(values).any():
@@ -130,7 +135,7 @@ def _explain_undrawn_metric(
         return f"0 throughout; {missing_nodes}" if missing_nodes else "0 throughout"
     if not load.is_recorded_by_labkit:
         return None
-    if metric.optional and not missing:
+    if metric.optional and not (missing or is_requested):
         return None
     reason = "; ".join(missing) or load.explain_absence(metric)
     return f"not measured ({reason})"
@@ -152,7 +157,7 @@ def build_overview_chart(run: Run) -> Chart:
     missing: dict[str, list[str]] = {}
     for metric in _choose_overview_metrics(load):
         lines = load.build_metric_lines(metric)
-        if metric.key == "errors" and not any((y > 0).any() for plot in lines.values() for _, y, _ in plot.values()):
+        if metric.key == "errors" and not any((y > 0).any() for plot in lines.values() for _, y in plot.values()):
             continue
         if lines:
             panels = _build_panels(load, metric, lines)

@@ -347,7 +347,7 @@ def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Seque
     colour = next(iter(list_style_colours()), theme.black)
     for ax, column in zip(row, columns, strict=True):
         lines = metric_series.choose_lines(column.read_rows(metric), metric, hidden)
-        for index, (name, (x, y, _)) in enumerate(lines.items()):
+        for index, (name, (x, y)) in enumerate(lines.items()):
             style: dict[str, Any] = {"color": colour, "linestyle": DASHES[index % len(DASHES)]}
             if metric.is_per_node:
                 # Put each node's markers at different x values, so that nodes with equal values all stay visible.

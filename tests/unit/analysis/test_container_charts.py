@@ -74,8 +74,6 @@ def test_each_line_has_its_own_colour_in_all_runs(tmp_path: Path) -> None:
     assert len(set(second.values())) == 4
     for axes in labkit.plots.side_by_side(runs, "cpu").axes:
         assert {line.get_label(): line.get_color() for line in axes.lines} == second
-    lines = labkit.plots.beside(labkit.frames.resources(runs[1]), labkit.plots.CPU).subfigs[0].axes[0].lines
-    assert {line.get_label(): line.get_color() for line in lines}.items() >= second.items()
 
 
 def test_numbered_nodes_keep_their_colours() -> None:

@@ -32,11 +32,8 @@ def make_reading_run(make_run, monkeypatch):
 @pytest.mark.parametrize(("mib_per_s", "top"), [(0.01, 1), (50, 50)])
 def test_disk_axes_cover_the_data_and_one_mib_per_second(make_reading_run, mib_per_s, top):
     run = make_reading_run(mib_per_s)
-    figures = [
-        labkit.plots.side_by_side(run, ["disk", "data_read"]),
-        labkit.plots.beside(labkit.frames.resources(run), labkit.plots.READ),
-    ]
-    tops = [ax.get_ylim()[1] for figure in figures for ax in figure.axes if ax.lines]
+    figure = labkit.plots.side_by_side(run, ["disk", "data_read"])
+    tops = [ax.get_ylim()[1] for ax in figure.axes if ax.lines]
     plt.close("all")
     page = BeautifulSoup(build_overview_chart(run).html() + labkit.over_time(run).html(), "html.parser")
     tops += [float(area["data-y"].split()[1]) for area in page.select('[data-y$="MiB/s"]')]

@@ -24,7 +24,6 @@ FIGURES = {
     "cpu_shares": lambda run: plots.cpu_shares({NAME: run, "other": run}),
     "side_by_side": lambda run: plots.side_by_side({NAME: run}, ["throughput", "received"], label=NAME),
     "by_users": lambda run: plots.by_users({NAME: run}),
-    "beside": lambda run: plots.beside(rename(frames.per_second(run)), plots.THROUGHPUT),
     "headline": lambda run: plots.headline(rename(frames.rounds(run)), rename(frames.rounds(run))),
     "differences": lambda run: plots.differences(rename(compare.arms(run))),
     "message": lambda _: make_message_figure(NAME),

@@ -10,7 +10,6 @@ from matplotlib.figure import Figure
 from labkit.analysis.frames import node_time_series
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.html_charts.over_time import build_overview_chart, has_request_time_series, over_time
-from labkit.analysis.matplotlib_plots.panels import _define_panel
 from labkit.analysis.metric_definitions import COUNTER_RATES, METRICS, METRICS_BY_KEY, OVERVIEW_METRICS, PLOT_METRICS
 from labkit.results.checkers.host_cpu import LOCAL_PROCESSES
 from labkit.results.schema import RECORDING, ImportedBlock, ServerRoleAndSettings
@@ -60,9 +59,6 @@ def check_renderers(run, idle=()):
     for metric, lines in list_sampled(PLOT_METRICS.values()):
         run.plot(metric.key, ax=ax, **load)
         assert take_lines(ax) == lines - {*idle, *LOCAL_PROCESSES}, metric.key
-    for metric, lines in list_sampled(METRICS):
-        panel = _define_panel(metric.key)
-        assert take_lines(panel.draw(panel.select_rows(rows[metric.frame]), ax)) == lines, metric.key
     if has_request_time_series(run):  # The HTML charts show loads, not failover trials.
         tabs = over_time(run, arms=[load["arm"]])
         for metric, lines in list_sampled(METRICS):

@@ -1,11 +1,11 @@
-"""`run.plot`, `over_time` and `beside` draw the same series, from one table of metrics."""
+"""`run.plot` and `over_time` draw the same series, from one table of metrics."""
 
 import matplotlib.pyplot as plt
 import numpy as np
 import pytest
 
 import labkit
-from labkit import frames, plots
+from labkit import frames
 from labkit.analysis.metric_definitions import METRICS, METRICS_BY_KEY, PLOT_METRICS
 
 pytestmark = pytest.mark.slow
@@ -19,8 +19,8 @@ def figures_are_closed():
     plt.close("all")
 
 
-def draw_three_ways(run, key, panel, frame):
-    """Return {line name: finite y values} as drawn by `run.plot`, `over_time` and `beside`."""
+def draw_both_ways(run, key):
+    """Return {line name: finite y values} as drawn by `run.plot` and `over_time`."""
 
     def read_axes(ax, legend):
         lines = [line for line in ax.lines if line.get_gid() != "fault"]
@@ -30,11 +30,9 @@ def draw_three_ways(run, key, panel, frame):
     (ax,) = run.plot(key).axes
     (view,) = labkit.over_time(run, metrics=[key]).views.values()
     ((plot,),) = view.rows.values()
-    sheet = plots.beside(frame, panel)
     drawn = (
         read_axes(ax, ax.get_legend()),
         {series.name: np.array(series.y) for series in plot.series},
-        read_axes(sheet.axes[0], next(iter(sheet.legends), None)),
     )
     return [{name: y[np.isfinite(y)] for name, y in lines.items()} for lines in drawn]
 
@@ -53,12 +51,8 @@ def test_errors_have_the_unit_of_throughput_in_every_plot(make_run):
     )
     seconds = frames.per_second(run)
     assert seconds["errors_per_minute"].any()
-    for lines in draw_three_ways(run, "errors", plots.ERRORS, seconds):
+    for lines in draw_both_ways(run, "errors"):
         assert lines[""] == pytest.approx(seconds["failures_per_minute"].to_numpy() / 60)
-    saved = plots.beside(seconds.drop(columns="failures_per_minute"), plots.ERRORS)
-    assert saved.axes[0].lines[0].get_ydata() == pytest.approx(seconds["errors_per_minute"].to_numpy() / 60)
-    original = plots.beside(seconds, plots.ORIGINAL["Errors per minute"])
-    assert original.axes[0].lines[0].get_ydata() == pytest.approx(seconds["failures_per_minute"].to_numpy())
 
 
 def test_every_plot_follows_a_promotion(make_run):
@@ -74,5 +68,5 @@ def test_every_plot_follows_a_promotion(make_run):
         ):
             part.write({"t_ns": times, "node": ["pg2"] * len(times), "metric": [metric] * len(times), "value": values})
 
-    for lines in draw_three_ways(run, "lag", plots.LAG_BYTES, frames.resources(run)):
+    for lines in draw_both_ways(run, "lag"):
         assert lines["pg2 (replica → primary)"].max() < stale_lag / 1024 / 1000

@@ -10,17 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import labkit
-from labkit import plots
 from labkit.analysis.html_charts.over_time import MAX_POINTS, downsample
 from labkit.analysis.metric_definitions import METRICS
 from labkit.errors import BadInput
 from labkit.results.store import Run
-
-
-def test_every_plot_panel_has_a_metric_definition() -> None:
-    panels = [*(each for each in vars(plots).values() if isinstance(each, plots.Panel)), *plots.ORIGINAL.values()]
-    shown = {(column, metric.nodes) for metric in METRICS for column in metric.columns}
-    assert {(name, panel.nodes or "servers") for panel in panels for name in panel.metrics} <= shown
 
 
 @pytest.mark.slow
@@ -31,6 +24,17 @@ def test_each_metric_has_a_chart_or_a_note_and_unmeasured_is_not_shown_as_zero(r
         assert metric.optional or (metric.name in chart.views) != (metric.title in notes), metric.name
     assert UNMEASURED in notes["Network received by the servers"]
     assert "0 throughout" not in notes["Network received by the servers"]
+
+
+def test_chart_notes_which_node_has_no_values_for_a_metric(make_run: Callable[..., Run]) -> None:
+    run = make_run(rounds=1, workloads=("get-user",))
+    run.update(not_measured={"pg9": {"memory_bytes": "it was away"}})
+    assert "pg9 not measured (it was away)" in labkit.over_time(run, metrics=["memory"]).html()
+
+
+def test_optional_metric_without_values_gets_a_note_if_it_is_requested(recorded_run: Run) -> None:
+    (note,) = labkit.over_time(recorded_run, metrics=["throttled"]).footnotes
+    assert "not measured" in note
 
 
 def test_arms_are_shown_side_by_side_on_one_scale(make_run: Callable[..., Run]) -> None:

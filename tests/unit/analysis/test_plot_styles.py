@@ -86,7 +86,6 @@ def test_plots_keep_the_users_axis_labels_and_extend_their_own():
     for ax in (labelled, unlabelled):
         run.plot("throughput", ax=ax)
         run.plot("errors", ax=ax)
-    plots.THROUGHPUT.draw(frames.per_second(run), labelled)
     assert (labelled.get_xlabel(), labelled.get_ylabel()) == ("my x", "my y")
     assert {"throughput", "errors"} <= set(unlabelled.get_ylabel().split())
     unlabelled.set_ylabel("renamed")
@@ -121,7 +120,6 @@ def test_figures_take_their_size_from_figsize_and_their_fonts_and_colours_from_t
     for draw, *arguments in [
         (run.plot, "latency"),
         (plots.by_users, run),
-        (plots.beside, run.per_second(), plots.LATENCY),
         (plots.headline, frames.rounds(run), frames.reference()),
         (plots.differences, labkit.compare.arms(run)),
     ]:
@@ -135,10 +133,10 @@ def test_figures_take_their_size_from_figsize_and_their_fonts_and_colours_from_t
 
 
 def test_reports_and_summary_images_ignore_the_users_style():
-    executor, outputs = CellExecutor(variables={"plots": plots, "rows": import_load(10, 4).per_second()}), []
+    executor, outputs = CellExecutor(variables={"plots": plots, "rows": frames.rounds(import_load(10, 4))}), []
     chart = labkit.over_time(import_load(10, 4), metrics=["throughput"])
     for style in ("default", ["dark_background", "seaborn-v0_8-talk"]):
-        cell = {"cell_type": "code", "metadata": {}, "source": "plots.beside(rows, plots.LATENCY)"}
+        cell = {"cell_type": "code", "metadata": {}, "source": "plots.headline(rows, rows[:0])"}
         with plt.style.context(style):
             executor.execute(cell)
             outputs.append((cell["outputs"][0]["data"], chart.to_cell_outputs()))
@@ -199,5 +197,6 @@ def test_functions_that_draw_a_frame_keep_earlier_contents_in_view(make_run):
 
 def test_figures_can_be_pickled():
     run = import_load(10, 4)
-    for figure in (run.plot("latency", label="a"), plots.beside(frames.ecdf(run), plots.ECDF)):
+    rounds = frames.rounds(run)
+    for figure in (run.plot("latency", label="a"), plots.headline(rounds, rounds[:0])):
         assert pickle.loads(pickle.dumps(figure)).axes[0].get_ylim() == figure.axes[0].get_ylim()

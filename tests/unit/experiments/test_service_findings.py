@@ -12,7 +12,6 @@ from fixtures.run_records import a_host_cpu
 from fixtures.service_runs import CPU_US, PARTS, POOLS, Served, build
 from fixtures.synthetic_runs import MakeRun
 
-from labkit import plots
 from labkit.analysis import frames
 from labkit.analysis.frames import http_service
 from labkit.analysis.html_charts import ChangeChart
@@ -124,18 +123,6 @@ def test_littles_law_holds_for_every_pool(service_run: Run) -> None:
     usage = tabulate_usage_with_pool_wait(service_run)
     acquire = usage[usage["metric"] == "acquire_ms"]["value"]
     assert acquire.to_numpy() == pytest.approx(50 * PARTS["pool"], rel=0.02)
-
-
-def test_charts_from_the_reference_report_keep_their_names_and_show_both_arms(service_run: Run) -> None:
-    assert list(plots.ORIGINAL) == [
-        *("Throughput", "Errors per minute", "Latency, p50", "Latency, p90", "Latency, p99"),
-        *("Number of database connections", "Connection acquire time", "CPU usage", "Memory usage", "Cached memory"),
-        *("Data written", "Data read", "Received traffic", "Sent traffic"),
-    ]
-    charts = [plots.ORIGINAL[name] for name in ("Number of database connections", "Connection acquire time")]
-    drawn = plots.beside(tabulate_usage_with_pool_wait(service_run), charts, frames.not_measured(service_run)).svg()
-    assert "not measured" not in drawn
-    assert drawn.count(">primary alone<") == drawn.count(">replicas<") == 2
 
 
 @pytest.mark.parametrize(
