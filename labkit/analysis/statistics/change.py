@@ -48,6 +48,7 @@ class Change(NamedTuple):
     by_round: tuple[float, ...] = ()  # the relative change in each paired round or batch
     source: Literal["rounds", "turns", "separate turns"] = "rounds"
     kind: IntervalKind | None = None  # only from `load_comparison.estimate_change`, which chooses among estimators
+    is_separated: bool = False  # whether one imported log clearly beats the other throughout; see `segment_ranges`
 
     @property
     def interval(self) -> tuple[float, float] | None:

@@ -25,7 +25,7 @@ from labkit.analysis.frames.outside_backend import has_failed_backend
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.request_stats import compute_latency_distribution, compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.analysis.statistics import intervals
+from labkit.analysis.statistics import intervals, segment_ranges
 from labkit.analysis.statistics.change import COMPARISON_COLUMNS, Change
 from labkit.analysis.statistics.load_conditions import describe_conditions, list_condition_columns
 from labkit.analysis.statistics.run_pairing import (
@@ -140,6 +140,40 @@ def _compare_unpaired_blocks(both_arms: Sequence[Sequence[MeasuredBlock]]) -> di
     return changes
 
 
+def is_cut_from_log(blocks: Sequence[MeasuredBlock]) -> bool:
+    """Return whether any of these blocks is a time segment of an imported log."""
+    return any(isinstance(block.facts, ImportedBlock) and block.facts.cut for block in blocks)
+
+
+def find_separating_pairs(both_arms: Sequence[Sequence[MeasuredBlock]]) -> segment_ranges.SegmentPairs | None:
+    """Return `segment_ranges.find_separating_pairs` for a baseline's and a candidate's blocks; None unless imported."""
+    all_blocks = [block for blocks in both_arms for block in blocks]
+    if not is_cut_from_log(all_blocks) or min(map(len, both_arms)) < MIN_SAMPLES_FOR_INTERVAL:
+        return None
+    if any(b.facts.explain_inconclusive_threshold(name) for b in all_blocks for name in ("requests/s", "latency")):
+        return None
+    stats = [[compute_request_stats([block]) for block in blocks] for blocks in both_arms]
+    rates, medians = ([[row[metric] for row in arm] for arm in stats] for metric in ("requests_per_s", "p50_ms"))
+    return segment_ranges.find_separating_pairs(rates, medians)
+
+
+def _use_ranges_if_separated(
+    changes: dict[str, Change], both_arms: Sequence[Sequence[MeasuredBlock]]
+) -> dict[str, Change]:
+    """If one imported log clearly beats the other, replace each interval that includes zero by the segments' range."""
+    if not (pairs := find_separating_pairs(both_arms)):
+        return changes
+    stats = [[compute_request_stats([block]) for block in blocks] for blocks in both_arms]
+    result = {}
+    for metric, change in changes.items():
+        low, high = change.relative_low, change.relative_high
+        if metric not in ("max_ms", "errors") and not (low > 0 or high < 0):
+            values = [[row[metric] for row in arm] for arm in stats]
+            low, high = segment_ranges.compute_change_range(values, pairs, change.relative)
+        result[metric] = change._replace(relative_low=low, relative_high=high, is_separated=True)
+    return result
+
+
 @cache_per_run
 def compare_arm_pair(run: Run, workload: str, arm: str, against: str) -> Mapping[str, Change]:
     """Compare an arm with the baseline arm `against` on one workload, by metric; empty if nothing is comparable.
@@ -147,10 +181,11 @@ def compare_arm_pair(run: Run, workload: str, arm: str, against: str) -> Mapping
     Every summary, table and chart of a change between arms takes its figures from here.
     """
     blocks = {name: blocks for load, name, blocks in group_blocks_by_workload_and_arm(run) if load == workload}
-    if arm in blocks and against in blocks and is_unpaired([*blocks[against], *blocks[arm]]):
-        return _compare_unpaired_blocks([blocks[against], blocks[arm]])
-    before, after = pair_by_round(blocks.get(against, []), blocks.get(arm, []))
-    changes = _compare_paired_rounds(before, after, METRICS) if before else {}
+    both_arms = [blocks.get(against, []), blocks.get(arm, [])]
+    if all(both_arms) and is_unpaired([*blocks[against], *blocks[arm]]):
+        return _use_ranges_if_separated(_compare_unpaired_blocks(both_arms), both_arms)
+    before, after = pair_by_round(*both_arms)
+    changes = _use_ranges_if_separated(_compare_paired_rounds(before, after, METRICS), both_arms) if before else {}
     if turns := interleaved_time_slices.find_separate_turns(run, workload, arm, against):
         change = _compare_paired_values(turns[0].rates, turns[1].rates, [totals.rate for totals in turns])
         changes["requests_per_s"] = change._replace(source="separate turns")

@@ -10,7 +10,7 @@ from labkit.analysis import frames
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.host_cpu import compute_disturbed_cpu_share, name_other_programs_in
 from labkit.analysis.frames.utilisation_and_validity import find_error_rate_problems
-from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.statistics import compare, intervals, segment_ranges
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.analysis.statistics.run_pairing import RowKey, RowPair, RunRow, pair_rows
 from labkit.analysis.thresholds import estimates, measurements, targets, timeouts
@@ -26,6 +26,7 @@ from labkit.results.schema import FailoverBlockBase
 from labkit.results.store import Run
 
 _Pair = RowPair[Sequence[Any]]  # the data of a row is its load blocks, or its failover trials
+_SEGMENTS_AGREE = "all pieces agree, and the limits are their range"
 RunGroup = Sequence[Run]
 Measurement = tuple[str, Estimate, str]
 """One result to check a threshold against, as (title, estimate, remark).
@@ -148,10 +149,7 @@ def _measure_loads(threshold: Threshold, runs: RunGroup, against: RunGroup) -> I
         title = target.format_short_title(list(pairs))
         baseline, blocks = pairs[target].data
         if threshold.of != "change":
-            estimate = measurements.estimate_load_metric(threshold, _choose_observation_units(blocks))
-            if threshold.metric != "errors" and estimate.is_too_wide and decide_verdict(threshold, estimate) != "held":
-                estimate = estimate._replace(high=math.inf, why="the rounds differ too much for an upper limit")
-            yield title, _widen_if_data_missing(threshold, estimate, blocks), ""
+            yield title, *_measure_value(threshold, blocks)
         elif baseline:
             estimate = measurements.estimate_run_change(threshold, baseline, blocks)
             estimate = _widen_if_data_missing(threshold, estimate, blocks, baseline)
@@ -161,8 +159,44 @@ def _measure_loads(threshold: Threshold, runs: RunGroup, against: RunGroup) -> I
         elif target in baseline_of:
             _, baseline = pairs[baseline_of[target]].data
             estimate = measurements.estimate_arm_change(threshold, baseline[0], blocks[0], runs[0])
-            estimate = _widen_if_data_missing(threshold, estimate, blocks, baseline)
-            yield title, estimate, f"against {arm_label(baseline_of[target].names[1])}"
+            remark = f"against {arm_label(baseline_of[target].names[1])}"
+            if agreed := _decide_by_segments(threshold, estimate, blocks, baseline):
+                yield title, agreed, f"{remark}; {_SEGMENTS_AGREE}"
+            else:
+                yield title, _widen_if_data_missing(threshold, estimate, blocks, baseline), remark
+
+
+def _measure_value(threshold: Threshold, blocks_by_run: Sequence[Blocks]) -> tuple[Estimate, str]:
+    """Estimate the metric of a threshold that is not on a change. Return it with a remark."""
+    estimate = measurements.estimate_load_metric(threshold, _choose_observation_units(blocks_by_run))
+    if agreed := _decide_by_segments(threshold, estimate, blocks_by_run):
+        return agreed, _SEGMENTS_AGREE
+    if threshold.metric != "errors" and estimate.is_too_wide and decide_verdict(threshold, estimate) != "held":
+        estimate = estimate._replace(high=math.inf, why="the rounds differ too much for an upper limit")
+    return _widen_if_data_missing(threshold, estimate, blocks_by_run), ""
+
+
+def _decide_by_segments(
+    threshold: Threshold, estimate: Estimate, blocks_by_run: Sequence[Blocks], baseline: Sequence[Blocks] = ()
+) -> Estimate | None:
+    """Return the range of an imported log's segments, if it decides a threshold that the confidence interval cannot."""
+    if len(blocks_by_run) > 1 or decide_verdict(threshold, estimate) != "cannot tell":
+        return None
+    spread = measurements.estimate_from_segment_range(threshold, estimate, *blocks_by_run, *baseline)
+    if spread is None or _may_be_drift(threshold, spread):
+        return None
+    spread = _widen_if_data_missing(threshold, spread, blocks_by_run, baseline)
+    return None if decide_verdict(threshold, spread) == "cannot tell" else spread
+
+
+def _may_be_drift(threshold: Threshold, spread: Estimate) -> bool:
+    """Return whether a verdict would call two logs different, although drift could explain the range of changes."""
+    if threshold.of != "change":
+        return False
+    lead = segment_ranges.MIN_LEADS["all"]
+    is_small_rise = 0 <= threshold.limit <= spread.low < lead - 1
+    is_small_fall = 1 / lead - 1 < spread.high <= threshold.limit <= 0
+    return is_small_rise or is_small_fall
 
 
 def _widen_if_data_missing(

@@ -12,7 +12,7 @@ from labkit.analysis.frames import interleaved_time_slices, measured_blocks
 from labkit.analysis.frames.measured_blocks import MeasuredBlock
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.statistics import compare, intervals, segment_ranges
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.analysis.statistics.run_pairing import RowKey
 from labkit.analysis.thresholds import estimates
@@ -162,6 +162,13 @@ def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run
         baseline, candidate = before[0].facts, after[0].facts
         if turns := interleaved_time_slices.find_separate_turns(run, candidate.workload, candidate.arm, baseline.arm):
             return estimates.estimate_paired_change(turns[0].rates, turns[1].rates, [arm.rate for arm in turns])
+    estimate = _estimate_change_from_rounds(threshold, before, after)
+    if estimate.low <= 0 <= estimate.high and compare.find_separating_pairs((before, after)):
+        return estimate_from_segment_range(threshold, estimate, after, before) or estimate
+    return estimate
+
+
+def _estimate_change_from_rounds(threshold: Threshold, before: Blocks, after: Blocks) -> Estimate:
     if compare.is_unpaired(after):
         by_round = [[compute_pooled_metric(threshold, [block]) for block in blocks] for blocks in (before, after)]
         pooled = [compute_pooled_metric(threshold, blocks) for blocks in (before, after)]
@@ -172,6 +179,26 @@ def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run
     pooled = [compute_pooled_metric(threshold, list(itertools.chain(*rounds))) for rounds in arms if rounds]
     factor = max(block.facts.ci_widening_factor for block in (*before, *after))
     return estimates.estimate_paired_change(a, b, pooled, factor)
+
+
+def estimate_from_segment_range(
+    threshold: Threshold, estimate: Estimate, blocks: Blocks, baseline: Blocks = ()
+) -> Estimate | None:
+    """Replace an estimate's limits by the range of an imported log's segments, or of their changes from `baseline`.
+
+    Return None if that range says nothing about the threshold's metric.
+    """
+    is_rate_or_latency = threshold.metric in ("requests/s", "mean", "percentile")
+    if not is_rate_or_latency or math.isnan(estimate.value) or not compare.is_cut_from_log([*baseline, *blocks]):
+        return None
+    before, after = ([compute_pooled_metric(threshold, [block]) for block in arm] for arm in (baseline, blocks))
+    pairs = compare.find_separating_pairs((baseline, blocks))
+    if not pairs and (estimate.why or any(map(math.isnan, [*before, *after]))):
+        return None
+    if threshold.of == "change":
+        limits = segment_ranges.compute_change_range((before, after), pairs or "all", estimate.value)
+        return Estimate(estimate.value, *limits)
+    return Estimate(estimate.value, min(estimate.value, *after), max(estimate.value, *after))
 
 
 def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: Sequence[Blocks]) -> Estimate:

@@ -67,6 +67,7 @@ def _build_summary(run: Run) -> Answer:
     changes = list(_build_change_rows(run)) if others else []
     rows = [row for _, row, _ in changes] if others else list(_build_single_variant_rows(run))
     round_counts = {(row.label, row.measure): rounds for _, row, rounds in changes}
+    separated_labels = _list_separated_labels(run)
     sides = group_by(changes, lambda change: change[0]).values()
     offered = [
         client_bound_throughput.find_client_bound_throughput_rows([row for _, row, _ in side], all_blocks)
@@ -76,7 +77,7 @@ def _build_summary(run: Run) -> Answer:
     different_load_rows = [row for side in offered for row in side.different_rates]
     says, adds, short = (
         _describe_unsteady_variant(run, [row for row in rows if row not in offered_rate_rows])
-        or _describe_differences(rows, round_counts, baseline, offered_rate_rows, different_load_rows)
+        or _describe_differences(rows, round_counts, baseline, offered_rate_rows, different_load_rows, separated_labels)
         if others
         else _describe_single_variant(run)
     )
@@ -105,7 +106,7 @@ def _build_summary(run: Run) -> Answer:
         rows_note=paired_changes.describe_omitted_rows(len(rows)),
         sides=(baseline, others[0] if len(others) == 1 else "other") if others else ("", ""),
         doubts=tuple(_build_summary_warnings(run, different_load_rows)),
-        next=(_build_precision_follow_up(all_blocks),),
+        next=(_build_precision_follow_up(all_blocks, is_separated=bool(separated_labels)),),
         notes=tuple(_build_summary_notes(all_blocks)),
     )
 
@@ -176,6 +177,15 @@ def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure, int]]:
             yield pair.arm, row.with_changes(low=None, high=None) if is_useless else row, rounds
 
 
+def _list_separated_labels(run: Run) -> list[str]:
+    """List the labels of the comparisons in which one log clearly beats the other throughout."""
+    return [
+        _build_load_label(run, pair.workload, pair.arm, min_sides=_MIN_NAMED_VARIANTS)
+        for pair in iter_rows(compare.arms(run, ["p50_ms"]))
+        if compare.compare_arm_pair(run, pair.workload, pair.arm, pair.against)["p50_ms"].is_separated
+    ]
+
+
 def _build_single_variant_rows(run: Run) -> Iterator[KeyFigure]:
     """Yield each metric over all requests, with the same confidence interval that a threshold check would use."""
     limits, _ = parser.parse_thresholds(["requests/s > 1", "mean < 1 ms", "p50 < 1 ms", "p99 < 1 ms"])
@@ -225,6 +235,7 @@ def _describe_differences(
     baseline: str,
     offered_rate_rows: Sequence[KeyFigure],
     different_load_rows: Sequence[KeyFigure],
+    separated_labels: Sequence[str],
 ) -> _SummaryTexts:
     """Describe how the variants differ, judged by throughput or median latency, whichever changed more.
 
@@ -271,7 +282,7 @@ def _describe_differences(
     significant = (
         row
         for row in substantial
-        if _is_significant_after_correction(row, len(tested_rows), round_counts[row.label, row.measure])
+        if _is_beyond_chance(row, len(tested_rows), round_counts[row.label, row.measure], separated_labels)
     )
     if (best := next(significant, None)) is None:
         change = _describe_change(substantial[0])
@@ -318,8 +329,10 @@ def _format_both_latencies(row: KeyFigure) -> str:
     return f"{format_duration(row.value)} instead of {format_duration(row.before)}"
 
 
-def _is_significant_after_correction(row: KeyFigure, comparisons: int, rounds: int) -> bool:
-    """Return whether the change stays significant after a Bonferroni correction for `comparisons` tests."""
+def _is_beyond_chance(row: KeyFigure, comparisons: int, rounds: int, separated_labels: Sequence[str]) -> bool:
+    """Return whether one log leads throughout, or the change passes a Bonferroni correction for `comparisons` tests."""
+    if row.label in separated_labels:
+        return True
     estimate = math.log1p(row.change or 0)
     limit_nearer_to_zero = math.log1p((row.low if estimate > 0 else row.high) or 0)
     return abs(estimate) > abs(estimate - limit_nearer_to_zero) * intervals.bonferroni_factor(comparisons, rounds)
@@ -370,13 +383,15 @@ def _warn_of_uncompared_requests(all_blocks: Sequence[ImportedBlock]) -> Iterato
         yield Caveat(phrase=f"{rounds} not compared: repeat the import to compare all requests", tag="not compared")
 
 
-def _build_precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> FollowUp:
+def _build_precision_follow_up(all_blocks: Sequence[ImportedBlock], *, is_separated: bool) -> FollowUp:
     text = "Each round counts as one value, so the confidence intervals include the noise between rounds."
     if factors := [block.widened_by for block in all_blocks if block.cut]:
         times = format_min_to_max(factors, format_two_significant_digits)
         text = f"Neighbouring pieces may be correlated, so the confidence intervals were made {times} times as wide."
         if times == "1":
             text = "Neighbouring pieces are not correlated, so the confidence intervals were hardly widened."
+        if is_separated:
+            text += " One log is far faster throughout, so the pieces' range replaces any interval that included zero."
         text += " Three interleaved tests per side are more reliable."
     elif len({block.round for block in all_blocks}) < intervals.MIN_ROUNDS:
         text = "There are too few requests, or seconds, to split into rounds."

@@ -19,7 +19,7 @@ from benchmarks import pieces
 from labkit._internal import paths
 from labkit.analysis.export import export_run
 from labkit.analysis.frames import measured_blocks
-from labkit.analysis.statistics import intervals
+from labkit.analysis.statistics import intervals, segment_ranges
 from labkit.analysis.summaries import run_comparison
 from labkit.cli import main
 from labkit.importers.request_logs.log_import import import_logs, read_log
@@ -113,6 +113,40 @@ def test_drifting_recording_is_split_into_rounds_and_gets_wider_intervals() -> N
     alone = [labkit.from_requests(side.drop(columns="side")) for side in (drifting, table(seed=1, side="b"))]
     with pytest.warns(UserWarning, match="three runs"):
         assert labkit.compare(*alone)["relative_high"]["p50_ms"] > 0
+
+
+def one_client(side: str, ms_by_ten_seconds: list[float], begins: float) -> pd.DataFrame:
+    """Return the requests of a client that never pauses."""
+    ms = np.concatenate([np.full(round(10_000 / typical), typical) for typical in ms_by_ten_seconds])
+    ms *= np.random.default_rng(0).uniform(0.9, 1.1, len(ms))
+    return pd.DataFrame({"time": begins + (ms.cumsum() - ms) / 1000, "latency_ms": ms, "side": side})
+
+
+def test_logs_that_are_far_apart_differ_despite_their_trends_and_keep_their_names() -> None:
+    logs = one_client("50", [20.0] * 5 + [50], 0), one_client("250", [90.0, 130, 170, 250, 330, 480], 100)
+    run = labkit.from_requests(pd.concat(logs), baseline="50")
+    assert run.answer.says.startswith("Yes: ")
+    assert [row.significant_direction for row in run.answer.rows] == ["worse"] * 4
+    report = labkit.expect(run, "requests/s > -30 %", "p50 < 70 ms", "250: p50 < 200 ms")
+    verdicts = [("250", "broken"), ("50", "held"), ("250", "broken"), ("250", "cannot tell")]
+    assert [(row.subject, row.verdict) for row in report.rows] == verdicts
+
+
+@pytest.mark.parametrize(
+    ("rates", "latencies", "pairs"),
+    [
+        ([[10, 12, 14], [21, 30, 40]], [[9, 8, 6], [4, 3, 2]], "all"),
+        ([[10, 12, 14], [20, 30, 40]], [[9, 8, 6], [4, 3, 2]], None),
+        ([[0, 10, 50], [20, 100, 500]], [[np.nan, 90, 90], [9, 9, 9]], None),  # too few latencies
+        ([[2, 10, 50], [20, 100, 500]], [[10, 50, 200], [1, 5, 20]], "same position"),  # a ramp-up
+        ([[10, 10, 10], [10, 10, 10]], [[90, 90, 90], [9, 9, 9]], None),  # paced
+        ([[10, 10, 10], [99, 99, 99]], [[9, 9, 9], [90, 90, 90]], None),  # more users
+        ([[10, 10, 10], [99, 0, 99]], [[90, 90, 90], [9, np.nan, 9]], None),  # an outage
+    ],
+)
+def test_one_log_must_lead_throughout_in_throughput_and_latency(rates: Any, latencies: Any, pairs: str | None) -> None:
+    assert segment_ranges.find_separating_pairs(rates, latencies) == pairs
+    assert segment_ranges.find_separating_pairs(rates[::-1], latencies[::-1]) == pairs
 
 
 def test_one_marginal_difference_among_many_comparisons_is_reported_as_tentative() -> None:

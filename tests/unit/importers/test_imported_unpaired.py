@@ -94,8 +94,7 @@ def test_log_with_few_requests_does_not_shorten_the_other() -> None:
     shown = {row.measure: row["value"] for row in run.answer.rows}
     assert round(shown["requests/s"]) == 26
     assert shown["p99, ms"] > 400
-    assert run.answer.says.startswith("Inconclusive: 98 % lower median latency overall")
-    assert "of new ranged from 20 ms to 4" in run.answer.adds
+    assert run.answer.says.startswith("Yes: 98 % lower median latency")
     assert "stall" not in run.answer.heading
     assert ChangeChart(run.answer.rows, run.answer.sides).compute_scale().high > 22
 
