@@ -67,7 +67,8 @@ def summarize_run(run: Run) -> Answer:
     all_anomalies = compute_anomaly_rates(run)
     rates = select_first_scenario_rows(all_anomalies)
     own_write_rows = _rank_rows_by_anomaly_rate(rates, _STALE_OWN_WRITE)
-    says, adds, short = _describe_read_your_writes_result(run, own_write_rows)
+    remedies = _list_remedies(run, own_write_rows, all_anomalies)
+    says, adds, short = _describe_read_your_writes_result(run, own_write_rows, remedies)
     block, think_s = list_completed_blocks(run)[0], float(run.parameters.get("think_s") or 0)
     when = f"after a pause of {format_duration(1e3 * think_s)}" if think_s else "at once"
     setup = [block.scenario, block.mode, f"synchronous_commit = {own_write_rows[0].levels}", f"sessions read {when}"]
@@ -87,7 +88,7 @@ def summarize_run(run: Run) -> Answer:
             *warn_about_unflushed_commits(run),
         ),
         next=(
-            _build_best_policy_follow_up(run, own_write_rows),
+            _build_best_policy_follow_up(run, remedies),
             _build_long_fork_follow_up(_rank_rows_by_anomaly_rate(rates, _LONG_FORK), block.observers),
             _build_fault_follow_up(run, all_anomalies),
         ),
@@ -147,9 +148,26 @@ def _build_summary_row(row: Any) -> KeyFigure:
     )
 
 
-def _describe_read_your_writes_result(run: Run, own_write_rows: Sequence[Any]) -> tuple[str, str, str]:
-    """Describe how often sessions missed their own writes, as (first sentence, second sentence, one-line version)."""
+def _drop_rows_without_replica_reads(run: Run, own_write_rows: Sequence[Any]) -> list[Any]:
+    """Drop primary-only, and each policy that missed no write but sent all its reads to the primary."""
+    costs = select_first_scenario_rows(compute_policy_costs(run))
+    on_primary = set(costs["policy"][costs["on_primary"] == 1])
     rows = [row for row in own_write_rows if row.policy != PRIMARY_ONLY]
+    return [row for row in rows if row.verdict != "absent" or row.policy not in on_primary]
+
+
+def _list_remedies(run: Run, own_write_rows: Sequence[Any], all_anomalies: pd.DataFrame) -> list[str]:
+    """List the policies that read from replicas in the first scenario, and missed no write in any scenario."""
+    violating = {row.policy for row in iter_rows(_filter_anomaly(all_anomalies, _STALE_OWN_WRITE)) if row.count}
+    rows = _drop_rows_without_replica_reads(run, own_write_rows)
+    return [row.policy for row in rows if row.verdict == "absent" and row.policy not in violating]
+
+
+def _describe_read_your_writes_result(
+    run: Run, own_write_rows: Sequence[Any], remedies: Sequence[str]
+) -> tuple[str, str, str]:
+    """Describe how often sessions missed their own writes, as (first sentence, second sentence, one-line version)."""
+    rows = _drop_rows_without_replica_reads(run, own_write_rows)
     violating, clean = ([row for row in rows if row.verdict == verdict] for verdict in ("seen", "absent"))
     if not rows:
         return "Unknown: no read went to a replica.", "", "no read went to a replica"
@@ -172,8 +190,8 @@ def _describe_read_your_writes_result(run: Run, own_write_rows: Sequence[Any]) -
         return f"{sentence}, at {setting}.", unknown or scenario, short
     main = next((row for row in violating if row.policy == ROUND_ROBIN), violating[0])
     share, setting = format_percent(main.share), f"synchronous_commit = {main.levels}"
-    policies = format_quantity(len(clean), "other policy that uses", "other policies that use")
-    others = f"{policies} replicas missed none." if clean else ""
+    policies = format_quantity(len(remedies), "other policy that uses", "other policies that use")
+    others = f"{policies} replicas missed none." if remedies else ""
     return (
         f"With {main.policy}, {share} of reads missed the user's own write, at {setting}.",
         _describe_rates_by_level(run, main) or scenario or others,
@@ -189,15 +207,14 @@ def _describe_rates_by_level(run: Run, main: Any) -> str:
     return f"First reads missed: {', '.join(shares)}." if len(shares) > 1 else ""
 
 
-def _build_best_policy_follow_up(run: Run, own_write_rows: Sequence[Any]) -> FollowUp:
-    """Build the follow-up question that names the fastest policy without a read-your-writes violation."""
-    clean = [row.policy for row in own_write_rows if row.verdict == "absent" and row.policy != PRIMARY_ONLY]
+def _build_best_policy_follow_up(run: Run, remedies: Sequence[str]) -> FollowUp:
+    """Build the follow-up question that names the fastest of the policies in `remedies`."""
     candidates = select_first_scenario_rows(compute_policy_costs(run))
-    candidates = candidates[candidates["policy"].isin(clean)]
-    if not clean:
+    candidates = candidates[candidates["policy"].isin(remedies)]
+    if not remedies:
         text = "No policy that reads from replicas was shown to avoid missed writes."
     elif summarize_cpu_interference(run):
-        text = f"{join_with_and(clean)} missed no writes. Not ranked, as {name_other_programs_in(run)} were running."
+        text = f"{join_with_and(remedies)} missed no writes. Not ranked, as {name_other_programs_in(run)} were running."
     elif run.parameters.get("think_s"):  # Think time equalizes throughput, so rank the policies by latency.
         best = next(iter_rows(candidates.sort_values("read_p50_ms", kind="stable")))
         latency = format_duration(best.read_p50_ms)

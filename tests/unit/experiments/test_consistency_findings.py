@@ -52,6 +52,15 @@ def test_summary_gives_anomaly_rates_and_the_cheapest_read_your_writes_policy(co
     assert findings.tabulate_main_metrics(run).set_index("arm").loc["round-robin", "stale_own_write"] == 460 / CHANCES
 
 
+def test_remedy_has_read_from_replicas_and_missed_no_write_in_any_scenario(consistency_run: MakeRun) -> None:
+    on_primary = a_policy("primary-after-write", 20_000, on_primary=1.0)
+    steady = [a_policy(seen=OWN), on_primary, a_policy("token-any", 15_000), a_policy("token-wait")]
+    found = consistency_run([*steady, a_policy("token-any", seen=OWN, scenario="replay-held")]).answer
+    assert found.adds.startswith("1 other policy")
+    assert found.next[0].answer.startswith("token-wait")
+    assert consistency_run([on_primary]).answer.short == "no read went to a replica"
+
+
 def test_custom_workload_is_named_and_its_errors_invalidate_the_run(consistency_run: MakeRun) -> None:
     own = {"workload": "mine.sql", "generator_cpu_percent": 97.0}
     run = consistency_run([a_policy(p, 9000, round=n, **own) for n in range(3) for p in ("primary-only", "token-wait")])
