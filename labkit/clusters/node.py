@@ -175,8 +175,9 @@ class Node:
         one, up to the first error.
 
         Every call is a new session; for a lasting one, use `connect()`. Raises BadInput, and runs nothing, if `query`
-        leaves a transaction open, only changes its session (as SET and CREATE TEMP TABLE do), or ends with the first
-        SET of a setting.
+        leaves a transaction open, only changes its session (as SET and CREATE TEMP TABLE do), or has nothing but SHOW
+        or current_setting after the first SET of a setting. The same holds if it deletes rows, and leaves behind a
+        temporary table that it has filled and that no writing statement reads.
 
         `params` may hold NumPy integers, and `query` may be the output of `pg_dump -s`. Notices and warnings are
         printed to stderr. Integers with a NULL have the dtype `Int64`; docs/python.md#sql lists other types. Raises

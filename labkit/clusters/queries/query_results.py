@@ -53,8 +53,8 @@ def query_to_frame(
     statements = query_text.split_statements(text)
     if problems := query_text.find_unsupported_statements(statements, describe_psql):
         raise ClusterError("nothing was run: " + "\n  ".join(problems), node=node)
-    if problem := session_statements.find_need_for_session(text, statements):
-        raise BadInput(f"nothing was run: {problem}", remedy=_KEEP_SESSION)
+    if need := session_statements.find_need_for_session(text, statements):
+        raise BadInput(f"nothing was run: {need.reason}", remedy=[_KEEP_SESSION, *need.remedies])
     if connection.cursor_factory is tablespaces.TablespaceRefusingCursor:  # Refuse before the first statement runs.
         tablespaces.check_no_external_tablespace(text, node)
 

@@ -46,12 +46,14 @@ class Statement:
         line: the line of the whole text on which the statement begins.
         tokens: the statement in lower case, without comments, and with one space between its tokens.
         offset: the position in the whole text at which the statement begins.
+        pieces: the tokens as they were written. Unlike `tokens`, they include the quoted names.
     """
 
     text: str
     line: int
     tokens: str
     offset: int
+    pieces: tuple[str, ...]
 
 
 def split_statements(text: str) -> list[Statement]:
@@ -62,11 +64,19 @@ def split_statements(text: str) -> list[Statement]:
     statements: list[Statement] = []
     at, line, counted_to = 0, 1, 0
     while at < len(text):
-        begin, at, tokens = _scan_statement(text, at)
-        if tokens:
+        begin, at, pieces = _scan_statement(text, at)
+        if pieces:
             line, counted_to = line + text.count("\n", counted_to, begin), begin
-            statements.append(Statement(text[begin:at], line, " ".join(tokens).lower(), begin))
+            # The patterns above take a quoted name for one token, and must not find keywords in it.
+            tokens = " ".join('""' if piece.startswith('"') else piece for piece in pieces).lower()
+            statements.append(Statement(text[begin:at], line, tokens, begin, tuple(pieces)))
     return statements
+
+
+def split_do_block(statement: Statement) -> list[Statement]:
+    """Split the body of a DO statement at its semicolons; empty for any other statement."""
+    block = _DO_BODY.match(statement.text)
+    return split_statements(block[2]) if block else []
 
 
 def remove_restrict_commands(text: str) -> str:
@@ -104,8 +114,7 @@ def _scan_statement(text: str, at: int) -> tuple[int, int, list[str]]:
         if kind == "block" or piece in ("'", '"', "$"):
             return begin, len(text), [*tokens, piece]
         nesting.track(piece, kind)
-        # The patterns above take a quoted name for one token, and must not find keywords in it.
-        tokens.append('""' if piece.startswith('"') else piece)
+        tokens.append(piece)
     return begin, at, tokens
 
 
@@ -120,8 +129,8 @@ def needs_separate_transactions(statements: list[Statement]) -> bool:
 
 
 def _cannot_run_in_transaction(statement: Statement) -> bool:
-    if block := _DO_BODY.match(statement.text):
-        return any(_ENDS_TRANSACTION.search(inner.tokens) for inner in split_statements(block[2]))
+    if body := split_do_block(statement):
+        return any(_ENDS_TRANSACTION.search(inner.tokens) for inner in body)
     return _NOT_IN_TRANSACTION.match(statement.tokens) is not None
 
 

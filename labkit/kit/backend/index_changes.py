@@ -45,8 +45,8 @@ def try_index_change(stack: Cluster, locks: LockWatch, drop_index: str, create_i
 
 def _list_trial_statements(parameter: str, text: str) -> list[str]:
     statements = query_text.split_statements(text)
-    if problem := session_statements.find_need_for_session(text, statements):
-        raise BadInput(f"{parameter}: {problem}; nothing was changed")
+    if need := session_statements.find_need_for_session(text, statements):
+        raise BadInput(f"{parameter}: {need.reason}; nothing was changed")
     return [_CONCURRENTLY.sub(r"\1", each.text) for each in statements if not _LEFT_OUT_OF_TRIAL.match(each.tokens)]
 
 

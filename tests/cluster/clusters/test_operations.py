@@ -18,7 +18,7 @@ def test_sql_returns_a_frame_of_plain_values(cluster):
     assert found.exact[0] == 2**60 + 1
     assert found.rough.dtype == float
     assert list(node.sql("SELECT 1 AS one WHERE 'a' LIKE 'b%'")) == ["one"]
-    assert node.sql("SET work_mem = '7MB'; SHOW work_mem").work_mem[0] == "7MB"
+    assert node.sql("SET search_path = pg_catalog; SELECT current_schema AS name").name[0] == "pg_catalog"
     assert node.sql("CHECKPOINT") is None
     with pytest.raises(ClusterError, match="read-only") as refused:
         cluster.replicas()[0].sql("CREATE TABLE t ()")

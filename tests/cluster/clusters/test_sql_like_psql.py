@@ -243,6 +243,7 @@ def test_sql_agrees_with_psql(own, observer, capsys, text):
         "PREPARE gone AS DELETE FROM pets",
         "LISTEN news",
         "CREATE TABLE scratch (); SET search_path = scratch",
+        "CREATE TEMP TABLE kept AS SELECT DISTINCT * FROM pets; TRUNCATE pets",
     ],
 )
 def test_sql_that_is_meant_for_a_later_call_is_refused_and_changes_nothing(own, observer, text):
@@ -275,6 +276,30 @@ def test_advised_session_rolls_back_a_delete(own, observer):
         for statement in ("BEGIN", "DELETE FROM pets", "ROLLBACK"):
             exec(execute.replace("…", repr(statement)), variables)
     assert observer.execute("SELECT count(*) FROM pets").fetchone() == (3,)
+
+
+def test_advice_on_a_temporary_table_keeps_or_drops_its_rows(own, observer):
+    reset(observer)
+    node, text = own.primary(), 'CREATE TEMP TABLE "Kept pets" AS TABLE pets; DELETE FROM pets'
+    with pytest.raises(BadInput, match="without TEMP") as error:
+        node.sql(text)
+    node.sql(text.replace("TEMP ", ""))
+    node.sql('INSERT INTO pets SELECT * FROM "Kept pets"; DROP TABLE "Kept pets"')
+    assert observer.execute("SELECT count(*) FROM pets").fetchone() == (3,)
+    node.sql(f"{text}; {re.findall(r'`(.+?)`', str(error.value))[-1]}")
+    assert observer.execute("SELECT count(*) FROM pets").fetchone() == (0,)
+
+
+def test_advised_configure_reaches_the_next_call(own):
+    node = own.primary()
+    with pytest.raises(BadInput) as error:
+        node.sql("SET work_mem = '7MB'; SHOW work_mem")
+    configure = re.findall(r"`(.+?)`", str(error.value))[-1]
+    try:
+        exec(configure.replace("…", "'7MB'"), {"node": node})
+        assert node.sql("SHOW work_mem").work_mem[0] == "7MB"
+    finally:
+        node.configure({"work_mem": None})
 
 
 def test_lsns_sort_and_subtract_as_in_postgresql(own):
