@@ -18,6 +18,7 @@ from labkit.analysis import frames
 from labkit.analysis.frames.observed_facts import describe_max_connections, find_refused_connections, list_run_facts
 from labkit.analysis.frames.utilisation_and_validity import validity_problems
 from labkit.analysis.html_charts.notebook_output import CellOutput
+from labkit.analysis.report.markdown_text import format_code_span
 from labkit.analysis.summaries.run_warnings import group_warnings
 from labkit.errors import BadInput
 from labkit.kit.backend.failed_requests import compute_failed_share, has_wrong_requests
@@ -89,7 +90,7 @@ def build_finding(runs: Mapping[str, Sequence[Run]], plans: Mapping[str, str], u
 
 def describe_ignored_index(use: IndexUse) -> str:
     """Say that the search did not use the index, or scanned it for only a few of the requests."""
-    names = join_with_and(f"`{index.name}`" for index in use.indexes)
+    names = join_with_and(format_code_span(index.name) for index in use.indexes)
     subject = f"the index {names}" if len(use.indexes) == 1 else f"the indexes {names}"
     if use.scans == 0:
         return f"The search did not use {subject}."
@@ -176,10 +177,10 @@ def _list_failure_causes(run: Run) -> Iterator[str]:
 
 
 def _describe_plans(before: str, after: str, use: IndexUse) -> str:
-    first, second = (", ".join(f"`{scan}`" for scan in dict.fromkeys(_SCAN.findall(plan))) for plan in (before, after))
+    first, second = (", ".join(map(format_code_span, dict.fromkeys(_SCAN.findall(plan)))) for plan in (before, after))
     if not (first and second):  # as for a call of a function
         return ""
-    values = f"With `{after.bindings}`, the" if isinstance(after, Plan) and after.bindings else "The"
+    values = f"With {format_code_span(after.bindings)}, the" if isinstance(after, Plan) and after.bindings else "The"
     if first == second:
         return f"{values} plan has {first}, both without and with the index."
     if use.is_ignored and use.planned_scans:
@@ -192,7 +193,8 @@ def _describe_index(use: IndexUse) -> str:
     scans = f"`idx_scan` counted {format_quantity(use.scans, 'scan')} during {searches} and the warm-ups"
     if use.open_transactions:
         scans += f"; it lacks the scans of {format_quantity(use.open_transactions, 'open transaction')}"
-    return f"The size is {format_size(use)}, and {scans}. The database's collation is `{use.collation}`."
+    collation = format_code_span(use.collation)
+    return f"The size is {format_size(use)}, and {scans}. The database's collation is {collation}."
 
 
 def _list_warnings(runs: Mapping[str, Run], overloaded: Mapping[str, Run]) -> Iterator[str]:

@@ -10,7 +10,7 @@ from urllib.parse import quote
 import nh3
 from bs4 import BeautifulSoup
 
-from labkit.analysis.report.markdown_text import escape_markdown
+from labkit.analysis.report.markdown_text import escape_markdown, format_code_span
 
 _TableMask = Callable[[list[str], list[list[str]]], tuple[list[str], list[list[str]]]]
 _BLOCK = re.compile(r"^(div|p|pre|[oud]l|li|d[dt]|t[rdh]|table|section|details|summary|center|\w*caption|h\d)$")
@@ -88,7 +88,7 @@ def _format_verbatim(element: Any, text: str) -> str:
     if element.name == "pre" or "`" in text or not text.strip():
         return f"<code>{escape_markdown(text)}</code>"
     text = text.replace("\n", " ").replace("|", r"\|" if element.find_parent("table") else "|")
-    return f"$`{text}`$" if is_formula else f"`{text}`"
+    return f"$`{text}`$" if is_formula else format_code_span(text)
 
 
 def _format_element(element: Any, text: str) -> str:

@@ -16,7 +16,10 @@ from fixtures.hand_ins import compare_hand_in, render_hand_in, render_on_github,
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
 from labkit._internal.full_text_frame import FullTextFrame
-from labkit.labs import lab_notebooks
+from labkit.kit.backend.index_use import IndexUse
+from labkit.kit.backend.indexes import Index
+from labkit.kit.backend.plans import Plan
+from labkit.labs import index_finding, lab_notebooks, lab_report
 from labkit.labs.hand_in.execution import find_incomplete_cells
 
 
@@ -199,6 +202,37 @@ def test_markdown_keeps_its_structure(export):
     pages = render_hand_in(export(new_markdown_cell(source))), render_on_github(source)
     actual, expected = ([(tag.name, tag.attrs, tag.text.split()) for tag in page.select(":not(p)")] for page in pages)
     assert actual == expected
+
+
+@pytest.mark.parametrize("name", ["a.md", "a.html"])
+def test_words_in_angle_brackets_stay_text_and_html_keeps_working(export, name):
+    words = "List<User>, /<id>/<int:id>/<path>, List<Object>, <title>, <user id=1>Ann</user>, List<?> and Map<?>"
+    markup = {
+        "<B>fast</B><!-- <note> -->": "fast",
+        "<center>Map<String, User> <address>here</address></center>": "Map<String, User> here",
+        "<User>\n*alone*": "<User> alone",
+        "`<id>` $a<b>c<id>$ <https://example.org>": "<id> $a<b>c<id>$ https://example.org",
+        "```\n<id>\n```": "<id>",
+        '<svg viewBox="0 0 9 9"><path d="M0 0"/></svg> <path>': "<path>",
+    }
+    page = render_hand_in(export(*map(new_markdown_cell, [words, *markup]), name=name))
+    assert " ".join(page.text.split()).endswith(" ".join([words, *markup.values()]))
+    assert page.select_one("b, strong").text == "fast"
+    assert [link["href"] for link in page("a")] == ["https://example.org"]
+    assert page.img
+    assert not export.stderr
+
+
+@pytest.mark.parametrize("name", ["a.md", "a.html"])
+def test_backticks_in_values_and_names_stay_in_lab_6s_finding(export, name):
+    names, plan = ["`a", "b``*c*", " d "], Plan('Index Scan using "`a" on users')
+    plan.bindings = "$1 = 'O`Neil', $2 = '<id>'"
+    use = IndexUse([Index(1, each, "", 1, 1) for each in names], scans=0, searches=1, collation="C")
+    lines = {"Plan": index_finding._describe_plans("Seq Scan on users", plan, use)}
+    finding = lab_report.build_finding_list(lines, {}, index_finding.describe_ignored_index(use))
+    page = render_hand_in(export(code(displayed(finding.data)), name=name))
+    expected = [*names, plan.bindings, "Seq Scan on users", 'Index Scan using "`a"']
+    assert [element.text for element in page("code")] == expected
 
 
 @pytest.mark.parametrize("name", ["a.md", "a.html"])
