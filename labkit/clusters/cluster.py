@@ -428,7 +428,8 @@ class Cluster:
 
             cluster.delay("pg2", 25)  # a synchronous commit on pg2 now takes 50 ms more
 
-        Clients are not delayed. Needs embedded servers. Raises BadInput unless `delay_ms` is between 0 and an hour.
+        Clients are not delayed. Needs embedded servers. Raises BadInput unless `delay_ms` is between 0 and an hour,
+        and ClusterError if a replica cannot switch to the relay, as during a recovery conflict.
         """
         if isinstance(delay_ms, bool) or not isinstance(delay_ms, numbers.Real) or not 0 <= float(delay_ms) <= 3.6e6:
             raise BadInput(f"delay_ms: {delay_ms!r} is out of range, it must be a number from 0 to 3,600,000")
@@ -450,7 +451,8 @@ class Cluster:
     def heal(self, node: Node | str | None = None) -> None:
         """End the network partition and delay of `node`, or of all nodes. Data in flight keeps its delay.
 
-        For example, `cluster.heal("pg2")`.
+        For example, `cluster.heal("pg2")`. An embedded replica whose replay is paused or delayed stays so. If its
+        connection has timed out, it must first replay the WAL that it has received, and labkit warns.
         """
         name = self._resolve_node_name(node)
         with self._operation("heal", *([name] if name else [])):

@@ -184,7 +184,6 @@ def start_relays(
     stores: Sequence[int] = (),
     rests: Mapping[str, int] | None = None,
     primary: int = 0,
-    rules: TrafficRules | None = None,
 ) -> Relays:
     """Start relays for these ports on 127.0.0.1, whether or not anything listens on them yet; idempotent.
 
@@ -197,7 +196,6 @@ def start_relays(
         stores: the ports of the DCS members.
         rests: the port of the REST API of each node's HA agent.
         primary: if not 0, a port on which a relay forwards clients to the current primary.
-        rules: the faults that a new relay process applies from its first connection on.
     """
     hosts = {node: _NODE_HOST.format(n) for n, node in enumerate(servers, 1)}
     endpoints: list[tuple[str, RouteKind, str, int]] = [
@@ -226,7 +224,7 @@ def start_relays(
         for (owner, kind, target), address in zip(targets, listen, strict=True)
     ]
     relays = Relays(folder, routes)
-    relays.set_routes(routes, rules or TrafficRules())
+    relays.set_routes(routes, TrafficRules())
     return relays
 
 

@@ -161,10 +161,15 @@ def explain_replay_pause(
     return ClusterError(reason, node=node, remedy=remedy)
 
 
+def read_startup_wait_event(connection: sql.Connection) -> str | None:
+    """Return the startup process's wait_event in pg_stat_activity; None if it is not waiting, or on a primary."""
+    row = connection.execute(_STARTUP_WAIT_QUERY).fetchone()
+    return str(row[0]) if row and row[0] else None
+
+
 def is_replay_blocked(connection: sql.Connection) -> bool:
     """Return whether WAL replay is paused, or waits for recovery_min_apply_delay or for a recovery conflict."""
-    row = connection.execute(_STARTUP_WAIT_QUERY).fetchone()
-    return row is not None and row[0] in ("RecoveryPause", "RecoveryApplyDelay", *_CONFLICT_KINDS)
+    return read_startup_wait_event(connection) in ("RecoveryPause", "RecoveryApplyDelay", *_CONFLICT_KINDS)
 
 
 def explain_observed_conflict(connection: sql.Connection, node: str) -> ClusterError | None:
@@ -176,8 +181,7 @@ def explain_observed_conflict(connection: sql.Connection, node: str) -> ClusterE
     with contextlib.suppress(psycopg.Error), sql.open_short_transaction(connection):
         if lock_conflict := find_recovery_conflict(connection, node, include_suspects=False):
             return lock_conflict
-        row = connection.execute(_STARTUP_WAIT_QUERY).fetchone()
-        if row and (kind := _CONFLICT_KINDS.get(row[0])):
+        if kind := _CONFLICT_KINDS.get(read_startup_wait_event(connection) or ""):
             reason = f"its WAL replay is blocked by a recovery conflict with a session on the replica ({kind})"
             remedy = make_text_remedy("end the queries and transactions that are open on the replica")
             return ClusterError(f"{reason}, for up to max_standby_streaming_delay", node=node, remedy=remedy)

@@ -1,7 +1,7 @@
 """The cluster and nodes that `labkit.cluster()` gives to a test, with snapshot and reset."""
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,14 +17,15 @@ from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import DATABASE, ROLE_NAMES, Node, User
 from labkit.clusters.providers import startup_checks
-from labkit.clusters.providers.embedded import node_removal, state
+from labkit.clusters.providers.embedded import node_removal, state, wal_receiver_restart
 from labkit.clusters.providers.embedded.network import PermanentRelays
 from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
 from labkit.clusters.relays.relay import RelayRoute
+from labkit.clusters.replication import stall_diagnosis
 from labkit.clusters.replication.replica_diagnosis import explain_why_not_following_primary
-from labkit.clusters.replication.stall_diagnosis import GRACE_PERIOD_S
+from labkit.clusters.settings.reconfiguration import SettingValue
 from labkit.clusters.system import local_ports, processes, server_account
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
@@ -39,23 +40,36 @@ HBA_ANY_ROLE = "host all all samehost scram-sha-256\n"
 
 
 @dataclass(frozen=True)
+class _NodeStates:
+    """The nodes that are running, the replicas with a recovery_min_apply_delay, and those whose replay is paused."""
+
+    running: Sequence[Node]
+    delayed: Sequence[Node]
+    paused: Sequence[Node]
+
+
+@dataclass(frozen=True)
 class _SavedNodes:
-    """The nodes of a snapshot, those that were running, their relays' routes, and whether replication used them."""
+    """The nodes of a snapshot, their states, their relays' routes, and whether replication used them."""
 
     nodes: Sequence[Node]
-    running: Sequence[Node]
+    states: _NodeStates
     routes: Sequence[RelayRoute]
     was_rerouted: bool
 
 
 class TemporaryNode(Node):
-    """A node of a temporary cluster, made from `node`. Its URLs point at the TCP relay at `url_address`."""
+    """A node of a temporary cluster, made from `node`. Its URLs point at the TCP relay at `url_address`.
 
-    def __init__(self, node: Node, url_address: tuple[str, int]) -> None:
+    `reroute` sends the cluster's replication through the relays.
+    """
+
+    def __init__(self, node: Node, url_address: tuple[str, int], reroute: Callable[[], None]) -> None:
         super().__init__(
             node.name, node.host, node.port, node.control, node._passwords, node._options, passfile=node._passfile
         )
         self._relay, self._socket, self._url_address = node._relay, node._socket, url_address
+        self._reroute = reroute
 
     @property
     def _addresses(self) -> set[tuple[str, int]]:
@@ -83,6 +97,12 @@ class TemporaryNode(Node):
         frozen_time.use_real_time()
         super().start(deadline_s, **options)
 
+    def configure(self, settings: Mapping[str, SettingValue], *, restart: bool = False) -> None:
+        # Once a replica holds a commit back, it cannot switch to the relay without replaying that commit.
+        if isinstance(settings, Mapping) and settings.get("recovery_min_apply_delay") and not self.is_standalone:
+            self._reroute()
+        super().configure(settings, restart=restart)
+
     def connect(self, user: User = "admin", **kwargs: Any) -> sql.Connection:
         """Connect as `Node.connect` does, but raise ClusterError at once if the node is frozen."""
         frozen_time.use_real_time()
@@ -106,7 +126,7 @@ class TemporaryCluster(Cluster):
         self._port_claims = contextlib.ExitStack()
         self._saved_nodes: WeakKeyDictionary[FolderSnapshot, _SavedNodes] = WeakKeyDictionary()
         self._snapshots = SnapshotStore(folder / "snapshots", trash)
-        nodes: list[Node] = [TemporaryNode(node, self._links.peer_address(node.name)) for node in made.nodes]
+        nodes: list[Node] = [self._wrap_node(node) for node in made.nodes]
         self._relayed_network = network = PermanentRelays(self._links, nodes)
         super().__init__(made.name, made.provider, nodes, binaries=made.binaries, version=made.version, network=network)
 
@@ -136,7 +156,7 @@ class TemporaryCluster(Cluster):
             try:
                 wait_until(
                     lambda: (sql.read_wal_position(connection).replayed or 0) >= target,
-                    min(deadline_s, GRACE_PERIOD_S),
+                    min(deadline_s, stall_diagnosis.GRACE_PERIOD_S),
                     "replay",
                 )
             except WaitTimeout:
@@ -152,7 +172,7 @@ class TemporaryCluster(Cluster):
                 local_ports.claim_port(node.port, self._port_claims)  # for as long as parallel tests could take it
                 get_embedded_server(node).add_hba_lines(HBA_ANY_ROLE)
                 self._links.add_server(name, node.port)
-                self.nodes[self.nodes.index(node)] = node = TemporaryNode(node, self._links.peer_address(name))
+                self.nodes[self.nodes.index(node)] = node = self._wrap_node(node)
                 node._cluster_nodes = self.nodes
             if initdb:
                 give_database_to_app(super().add_node(name, initdb=True))
@@ -163,6 +183,7 @@ class TemporaryCluster(Cluster):
     def snapshot(self) -> None:
         """Save the cluster's nodes, tables, roles, settings and directories for `reset`. This restarts the servers.
 
+        A replica whose replay is paused or delayed stays so, but the restart replays the WAL that it has received.
         Raises ClusterError, and changes nothing, unless every replica follows the primary, directly or in a cascade.
         """
         primary = self.primary()
@@ -177,20 +198,20 @@ class TemporaryCluster(Cluster):
                 reason = f"the node does not follow {primary.name}, so no snapshot can be taken"
                 raise ClusterError(reason, node=node.name, remedy=build_rejoin_remedy(self, node))
         log.info("taking a snapshot of cluster %s", self.name)
-        running = [node for node in self.nodes if node.control.running()]
+        states = _read_node_states(self)
         try:
             snapshot = _snapshot_servers(self, self._snapshots, self._folder / state.SHARED_DIRECTORIES)
             self._saved_nodes[snapshot] = _SavedNodes(
-                list(self.nodes), running, self._links.routes, self._relayed_network.is_rerouted
+                list(self.nodes), states, self._links.routes, self._relayed_network.is_rerouted
             )
         finally:
-            _start_servers(self, running)
+            _start_servers(self, states)
 
     def reset(self) -> None:
         """Restore the cluster to the last `snapshot`, from any state. URLs stay valid, but connections are closed.
 
         Nodes and directories that were added since are removed, and removed nodes come back. Delays and partitions end,
-        and replicas stream directly again.
+        and each replica's replay is paused or delayed as it was at the snapshot.
         """
         if (snapshot := self._snapshots.last) is None:
             raise ClusterError(
@@ -207,10 +228,19 @@ class TemporaryCluster(Cluster):
                 snapshot.restore(discarded)
                 self._relayed_network.restore(saved.routes, was_rerouted=saved.was_rerouted)
                 self._protect_replication_password()
-                _start_servers(self, saved.running)
+                if saved.states.delayed:
+                    self._reroute()
+                _start_servers(self, saved.states)
         self.lost_commits = self.unreplicated_commits = 0
 
     # --- helpers ----------------------------------------------------------------------------------------------------
+
+    def _wrap_node(self, node: Node) -> TemporaryNode:
+        return TemporaryNode(node, self._links.peer_address(node.name), self._reroute)
+
+    def _reroute(self) -> None:
+        with self._operation_context():
+            self._relayed_network.reroute()
 
     def _make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
         """Build an error's hint that suggests a Python call, because the CLI refuses to act on a test's cluster."""
@@ -295,11 +325,27 @@ def _restore_node_list(cluster: Cluster, nodes: Sequence[Node]) -> None:
     cluster.nodes[:] = nodes
 
 
-def _start_servers(cluster: Cluster, running: Sequence[Node]) -> None:
-    """Start all members, wait until the replicas stream, and start the standalone nodes that are in `running`."""
+def _read_node_states(cluster: Cluster) -> _NodeStates:
+    delayed, paused = [], []
+    for replica in cluster.replicas():
+        with replica._own_session() as connection:
+            if stall_diagnosis.read_apply_delay_s(connection):
+                delayed.append(replica)
+            if sql.is_replay_paused(connection):
+                paused.append(replica)
+    return _NodeStates([node for node in cluster.nodes if node.control.running()], delayed, paused)
+
+
+def _start_servers(cluster: Cluster, states: _NodeStates) -> None:
+    """Start all members, wait until the replicas stream, and restore the pauses and the running standalone nodes."""
     startup_checks.start_all_nodes(cluster._without_standalone_nodes(), READY_DEADLINE_S)
+    for replica in states.delayed:
+        wal_receiver_restart.start_receiver(replica)
     cluster.wait_streaming(READY_DEADLINE_S)
-    for node in running:
+    for replica in states.paused:
+        with replica._own_session() as connection:
+            connection.execute("SELECT pg_wal_replay_pause()")
+    for node in states.running:
         if node.is_standalone:
             node.start(READY_DEADLINE_S)
 

@@ -50,6 +50,8 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str | float] | None = N
         folder = get_embedded_server(created.nodes[0]).state.folder.parent
         with contextlib.closing(BackgroundDeletionFolder(folder / "trash")) as trash:
             temporary = TemporaryCluster(created, folder, ports[0], trash)
+            if all_settings.get("recovery_min_apply_delay"):  # see TemporaryNode.configure
+                temporary._reroute()
             _prepare_for_application(temporary)
             try:
                 yield temporary

@@ -60,7 +60,7 @@ def test_copy_of_a_replica_becomes_a_member_under_its_own_name(make_cluster: Mak
     assert query(primary, "SELECT application_name FROM pg_stat_replication") == ["extra", "pg2"]
 
     cluster.partition(node)
-    cluster.add_node("empty")  # restarts the relays
+    cluster.add_node("empty")  # adds a relay
     primary.sql("CREATE TABLE marks ()")
     cluster.wait_for_catchup()
     assert (cluster.partitioned(), query(node, "SELECT to_regclass('marks')")) == ({"extra"}, [None])

@@ -16,7 +16,7 @@ from psycopg.conninfo import conninfo_to_dict
 import labkit
 from labkit import Node, TemporaryCluster
 from labkit.clusters import sql
-from labkit.clusters.replication import topology
+from labkit.clusters.replication import replay_blockers, topology
 from labkit.clusters.waiting import wait_until
 
 ORDER = "INSERT INTO orders VALUES (1)"
@@ -124,56 +124,121 @@ def test_synchronous_commits_continue_while_the_streams_switch(temporary: Tempor
     assert count_orders(replica) == writer.result() > count_orders(temporary.node("pg2"))
 
 
-@pytest.mark.parametrize("obstacle", ["frozen", "paused", "apply delay"])
-def test_the_first_partition_holds_for_a_replica_that_cannot_switch(temporary: TemporaryCluster, obstacle: str) -> None:
-    primary, blocked, other = temporary.nodes
-    if obstacle == "frozen":
-        blocked.freeze()
-    else:
-        block_replay(primary, blocked, obstacle)
-    temporary.partition(blocked)
-    assert list(primary.sql("TABLE pg_stat_replication").application_name) == [other.name]
-    primary.sql(ORDER)
-    written = primary.lsn().flushed
-    wait_until(lambda: other.lsn().received >= written, 20, "the WAL to arrive")
-    if obstacle == "frozen":
-        blocked.resume()
-    assert blocked.lsn().received < written
-
-    blocked.configure({"recovery_min_apply_delay": "0"})
-    blocked.sql("SELECT pg_wal_replay_resume()")
+def test_the_first_partition_holds_for_a_frozen_replica(temporary: TemporaryCluster) -> None:
+    primary, frozen, other = temporary.nodes
+    frozen.freeze()
+    temporary.partition(frozen)
+    written = write_order(primary, received_by=other)
+    frozen.resume()
+    assert frozen.lsn().received < written
     temporary.heal()
     temporary.wait_for_catchup()
-    assert count_orders(blocked) == count_orders(primary)
+    assert count_orders(frozen) == 1
 
 
-def test_a_paused_replica_still_acknowledges_commits_after_other_faults(
-    temporary: TemporaryCluster, caplog: pytest.LogCaptureFixture
-) -> None:
-    primary, paused, other = temporary.nodes
-    temporary.synchronous("ANY", 1)
-    block_replay(primary, paused, "paused")
-    temporary.partition(other)
-    temporary.delay(paused, 1)
-    assert "pg2 streams without the delay" in caplog.text
-    assert read_source(paused) == get_own_address(primary)
+@pytest.mark.parametrize(("blocker", "released"), [("pause", 0), ("configure", 0), ("ALTER SYSTEM", 1)])
+def test_faults_reach_a_replica_that_holds_wal_back(temporary: TemporaryCluster, blocker: str, released: int) -> None:
+    primary, blocked, last = temporary.nodes
+    last.repoint(blocked)
+    hold_orders_back(primary, blocked, blocker)
+    temporary.partition(blocked)
     primary.sql(ORDER)
-    paused.sql("SELECT pg_wal_replay_resume()")
-    wait_until(lambda: read_source(paused) == get_url_address(primary), 20, "the switch")
+    assert blocked.lsn().received < primary.lsn().flushed
+    temporary.heal()
+    write_order(primary, received_by=blocked)
+
+    temporary.synchronous("ANY", 1)
+    temporary.delay(blocked, 100)
+    start = time.monotonic()
+    primary.sql(ORDER)
+    assert time.monotonic() - start >= 0.2
+    assert [read_source(blocked), read_source(last)] == [get_url_address(primary), get_url_address(blocked)]
+    assert count_orders(blocked) == released
 
 
-def block_replay(primary: Node, replica: Node, obstacle: str) -> None:
-    if obstacle == "paused":
+def test_a_fault_elsewhere_leaves_a_delayed_replica_alone(temporary: TemporaryCluster) -> None:
+    primary, blocked, other = temporary.nodes
+    hold_orders_back(primary, blocked, "ALTER SYSTEM")
+    temporary.partition(other)
+    temporary.heal()
+    write_order(primary, received_by=blocked)
+    assert count_orders(blocked) == 0
+
+
+@pytest.mark.parametrize(
+    ("blocker", "timeout"), [("pause", "wal_sender_timeout"), ("configure", "wal_receiver_timeout")]
+)
+def test_heal_reconnects_a_blocked_replica_after_a_timeout(
+    temporary: TemporaryCluster, blocker: str, timeout: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    primary, blocked, _ = temporary.nodes
+    hold_orders_back(primary, blocked, blocker)
+    temporary.partition(blocked)
+    primary.sql(ORDER)
+    node = primary if timeout == "wal_sender_timeout" else blocked
+    node.configure({timeout: "100ms"})
+    senders = "SELECT pid FROM pg_stat_replication WHERE application_name = 'pg2'"
+    wait_until(lambda: primary.sql(senders).empty or read_source(blocked) is None, 20, "the timeout")
+    node.configure({timeout: None})
+    temporary.heal()
+    write_order(primary, received_by=blocked)
+    assert count_orders(blocked) == 2  # those that it had received before the partition
+    assert "pg2 replayed" in caplog.text
+
+
+def test_delay_is_refused_during_a_recovery_conflict(temporary: TemporaryCluster) -> None:
+    primary, replica, _ = temporary.nodes
+    with replica.connect() as reader, reader.transaction():
+        reader.execute("TABLE orders")
+        primary.sql("TRUNCATE orders")
+        wait_for_blocked_replay(replica)
+        with pytest.raises(labkit.ClusterError, match=f"cannot be delayed.*session {reader.info.backend_pid}"):
+            temporary.delay(replica, 1)
+
+
+def test_snapshot_and_reset_keep_replay_paused_or_delayed() -> None:
+    with folder_for_servers(in_memory()) as folder, data_in(folder), labkit.cluster() as cluster:
+        primary, paused, delayed = cluster.nodes
+        primary.sql("CREATE TABLE orders (n int)")
+        cluster.wait_for_catchup()
+        paused.sql("SELECT pg_wal_replay_pause()")
+        hold_orders_back(primary, delayed, "configure")
+        for restart in (cluster.snapshot, cluster.reset):
+            restart()
+            for replica in (paused, delayed):
+                write_order(primary, received_by=replica)
+                wait_for_blocked_replay(replica)
+                assert count_orders(replica) <= 2
+        assert read_source(delayed) == get_url_address(primary)
+
+
+def write_order(primary: Node, received_by: Node) -> int:
+    primary.sql(ORDER)
+    written = primary.lsn().flushed
+    wait_until(lambda: received_by.lsn().received >= written, 20, "the WAL to arrive")
+    return written
+
+
+def hold_orders_back(primary: Node, replica: Node, blocker: str) -> None:
+    """Block the replay of an idle replica, and let it receive two orders."""
+    wait_until(lambda: replica.lsn().replayed >= primary.lsn().flushed, 20, "replay")
+    if blocker == "pause":
         replica.sql("SELECT pg_wal_replay_pause()")
-    else:
+        wait_for_blocked_replay(replica)
+    elif blocker == "configure":
         replica.configure({"recovery_min_apply_delay": "1h"})
+    else:
+        replica.sql("ALTER SYSTEM SET recovery_min_apply_delay = '1h'")
+        replica.reload()
+    assert count_orders(replica) == 0
+    for _ in range(2):
+        write_order(primary, received_by=replica)
+        wait_for_blocked_replay(replica)
 
-    def is_blocked() -> bool:
-        primary.sql(ORDER)
-        [event] = replica.sql("SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'").wait_event
-        return event in ("RecoveryPause", "RecoveryApplyDelay")
 
-    wait_until(is_blocked, 20, "replay to stop")
+def wait_for_blocked_replay(replica: Node) -> None:
+    with replica.session() as connection:
+        wait_until(lambda: replay_blockers.is_replay_blocked(connection), 20, "replay to stop")
 
 
 def test_a_replica_sends_no_password_to_a_program_on_the_port_of_its_dead_primary(temporary: TemporaryCluster) -> None:

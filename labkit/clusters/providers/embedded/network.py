@@ -2,6 +2,9 @@
 
 Replicas normally connect straight to their primary. The first delay or partition points every `primary_conninfo` at
 TCP relays (clusters/relays/). The next `up`, or the `reset` of a temporary cluster, undoes that.
+
+A replica whose replay is paused or delayed does not reconnect by itself. Making it do so may release WAL that it holds
+back (wal_receiver_restart.py), so it keeps its connection until a fault concerns that connection.
 """
 
 import abc
@@ -13,9 +16,10 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.notices import log
 from labkit._internal.remedies import make_text_remedy
+from labkit.clusters import sql
 from labkit.clusters.capabilities import SupportsNetworkFaults
 from labkit.clusters.node import Node
-from labkit.clusters.providers.embedded import direct_streams
+from labkit.clusters.providers.embedded import direct_streams, wal_receiver_restart
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
 from labkit.clusters.relays.relay import RelayRoute, TrafficRules, read_rules
@@ -43,24 +47,42 @@ class RelayedNetwork(abc.ABC):
 
     def partition(self, node: str) -> None:
         check_is_member(self._nodes, node)
-        self.reroute().partition(node)
-        for replica, upstream in direct_streams.find_blocked_direct_streams(self._nodes, node).items():
-            direct_streams.terminate_wal_sender(replica, upstream)
+        relays = self.reroute()
+        for replica, upstream in direct_streams.find_direct_streams(self._nodes, node).items():
+            if wal_receiver_restart.find_obstacle(replica):
+                direct_streams.terminate_wal_sender(replica, upstream)
+            else:
+                _move_stream(replica, upstream)
+        relays.partition(node)
 
     def delay(self, node: str, delay_ms: float) -> None:
         check_is_member(self._nodes, node)
-        self.reroute().delay(node, delay_ms)
-        # Keep these streams: without one, the replica would get no WAL at all, and synchronous commits could hang.
-        for replica in direct_streams.find_blocked_direct_streams(self._nodes, node) if delay_ms else ():
-            log.warning(
-                "%s streams without the delay until its WAL replay continues; "
-                "to avoid that, call `cluster.delay(%r, 0)` before replay stops",
-                *(replica.name, node),
-            )
+        relays = self.reroute()
+        streams = direct_streams.find_direct_streams(self._nodes, node) if delay_ms else {}
+        for replica in streams:
+            if obstacle := wal_receiver_restart.find_obstacle(replica):
+                obstacle.reason = f"its traffic cannot be delayed while {obstacle.reason}"
+                raise obstacle
+        for replica, upstream in streams.items():
+            _move_stream(replica, upstream)
+        relays.delay(node, delay_ms)
 
     def heal(self, node: str = "") -> None:
-        if relays := self._find_running_relays():
+        if not (relays := self._find_running_relays()):
+            return
+        rules = read_rules(self._folder)
+        held = direct_streams.find_held_replicas(self._nodes) if rules else {}
+        try:
+            # Reconnect first: a partition that still holds keeps newer WAL away while replay continues.
+            reconnected = {
+                replica: upstream
+                for replica, upstream in held.items()
+                if _is_link_healed({replica.name, upstream.name}, rules, node) and _reconnect(replica, upstream)
+            }
+        finally:
             relays.heal(node)
+        for replica, upstream in reconnected.items():
+            _wait_for_stream(replica, upstream)
 
     def partitioned(self) -> set[str]:
         return relays.partitioned() if (relays := self._find_running_relays()) else set()
@@ -76,16 +98,16 @@ class RelayedNetwork(abc.ABC):
         return relays if (relays := self._find_installed_relays()) and relays.agent.running() else None
 
     @contextlib.contextmanager
-    def _switch_streams(self, partitioned: Collection[str] = ()) -> Iterator[None]:
+    def _switch_streams(self) -> Iterator[None]:
         """Point the replicas at the relays that run after the with-block, and wait until they stream again."""
         old_addresses = {node.name: node._addresses for node in self._nodes}
-        streaming = [node for node in self._nodes if node.name not in partitioned and direct_streams.is_streaming(node)]
+        streaming = [node for node in self._nodes if direct_streams.is_streaming(node)]
         (self._folder / _MARKER).touch()
         yield
         for replica, upstream in self._update_primary_conninfo(old_addresses).items():
             if replica.is_frozen():  # once resumed, it would read whatever has reached its old connection meanwhile
                 direct_streams.terminate_wal_sender(replica, upstream)
-            elif replica in streaming and upstream.name not in partitioned:
+            elif replica in streaming:
                 direct_streams.wait_for_switch(replica, upstream)
 
     def _update_primary_conninfo(self, old_addresses: Mapping[str, Collection[tuple[str, int]]]) -> dict[Node, Node]:
@@ -100,13 +122,9 @@ class RelayedNetwork(abc.ABC):
         for node in (
             node for node in self._nodes if not node.is_standalone and get_embedded_server(node).state.has_data
         ):
-            server = get_embedded_server(node)
-            current = conninfo_to_dict(server.read_setting("primary_conninfo"))
+            current = conninfo_to_dict(get_embedded_server(node).read_setting("primary_conninfo"))
             if upstream := node_by_address.get((str(current.get("host")), str(current.get("port")))):
-                # Edit the file instead of using ALTER SYSTEM, because the server may be stopped or frozen.
-                line = conf_files.render_settings({"primary_conninfo": node.source(upstream)})
-                server.write_file("postgresql.auto.conf", line, append=True)
-                server.reload()
+                _write_primary_conninfo(node, upstream)
                 upstreams[node] = upstream
         return upstreams
 
@@ -118,28 +136,41 @@ class OnDemandRelays(RelayedNetwork):
         if relays := self._find_running_relays():
             return relays
         self.remove()  # clean up after relays that have died
-        return self._start_relays(TrafficRules())
+        with self._switch_streams():
+            return control.start_relays(self._folder, {node.name: node.port for node in self._nodes})
 
     def add_missing_relays(self) -> None:
-        """Restart running relays with one more for a new node. Delays and partitions stay in effect."""
-        if self._find_running_relays():
-            self._start_relays(read_rules(self._folder))
+        """Add a relay for each new node to the running relays. Connections, delays and partitions stay."""
+        if relays := self._find_running_relays():
+            relayed = {(route.owner, route.target[1]) for route in relays.routes}
+            for node in self._nodes:
+                if (node.name, node.port) not in relayed:
+                    relays.add_server(node.name, node.port)
 
     def remove(self) -> None:
         """Stop the relays, if there are any, and let the replicas connect directly again."""
         if relays := self._find_installed_relays():
-            relays.agent.kill()
             addresses = {}
             for node in self._nodes:
                 with contextlib.suppress(ClusterError):  # the node was added after the relays had died
                     addresses[node.name] = [relays.peer_address(node.name)]
-            self._update_primary_conninfo(addresses)
+            with contextlib.ExitStack() as replacements:
+                for replica in self._find_paused_relay_users(addresses):
+                    replacements.enter_context(wal_receiver_restart.replace_receiver(replica))
+                relays.agent.kill()
+                self._update_primary_conninfo(addresses)
             relays.delete_files()
         (self._folder / _MARKER).unlink(missing_ok=True)
 
-    def _start_relays(self, rules: TrafficRules) -> control.Relays:
-        with self._switch_streams(rules.cut):
-            return control.start_relays(self._folder, {node.name: node.port for node in self._nodes}, rules=rules)
+    def _find_paused_relay_users(self, addresses: Mapping[str, Collection[tuple[str, int]]]) -> list[Node]:
+        """Return the paused replicas that stream from one of the relays' `addresses`, and whose replay may continue."""
+        paused = []
+        for replica, upstream in direct_streams.find_held_replicas(self._nodes).items():
+            with replica._own_session() as connection:
+                uses_relay = sql.read_upstream_address(connection) in addresses.get(upstream.name, ())
+                if uses_relay and sql.is_replay_paused(connection) and not wal_receiver_restart.find_obstacle(replica):
+                    paused.append(replica)
+        return paused
 
 
 class PermanentRelays(RelayedNetwork):
@@ -166,6 +197,46 @@ class PermanentRelays(RelayedNetwork):
         (self._folder / _MARKER).unlink(missing_ok=True)
         if was_rerouted:
             self._update_primary_conninfo({route.owner: [route.listen] for route in routes})
+
+
+def _write_primary_conninfo(replica: Node, upstream: Node) -> None:
+    """Point `replica` at the current address of `upstream`. Unlike ALTER SYSTEM, this works if it is down or frozen."""
+    server = get_embedded_server(replica)
+    line = conf_files.render_settings({"primary_conninfo": replica.source(upstream)})
+    server.write_file("postgresql.auto.conf", line, append=True)
+    server.reload()
+
+
+def _move_stream(replica: Node, upstream: Node) -> None:
+    """Replace a replica's direct stream by one through the relay of `upstream`, even if its replay is blocked."""
+    with wal_receiver_restart.replace_receiver(replica):
+        _write_primary_conninfo(replica, upstream)
+    if direct_streams.is_responsive(upstream):
+        _wait_for_stream(replica, upstream)
+
+
+def _wait_for_stream(replica: Node, upstream: Node) -> None:
+    with replica._own_session() as connection:
+        replica._wait_following(upstream, connection)
+
+
+def _is_link_healed(ends: set[str], rules: TrafficRules, node: str) -> bool:
+    """Return whether `heal(node)` ends a fault between the two nodes `ends`, and leaves no partition between them."""
+    healed_ends = ends & {node} if node else ends
+    has_fault = any(end in rules.cut or rules.delay_ms.get(end) for end in healed_ends)
+    return has_fault and (ends - healed_ends).isdisjoint(rules.cut)
+
+
+def _reconnect(replica: Node, upstream: Node) -> bool:
+    """Give a blocked replica a WAL receiver if a fault has ended its stream. Return whether it has one."""
+    if obstacle := wal_receiver_restart.find_obstacle(replica):
+        if not direct_streams.is_streaming(replica):
+            log.warning("a replica gets no WAL until its replay continues. %s", obstacle)
+        return False
+    if not direct_streams.has_wal_sender(replica, upstream):  # its receiver would notice that only after the heal
+        wal_receiver_restart.stop_receiver(replica)
+    wal_receiver_restart.start_receiver(replica)
+    return True
 
 
 def check_is_member(nodes: Sequence[Node], name: str) -> None:
