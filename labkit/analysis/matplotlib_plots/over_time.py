@@ -13,7 +13,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter
 
-from labkit._internal.names import INLINE_SCRIPT_NAME
+from labkit._internal.names import INLINE_SCRIPT_NAME, shorten_arm_name
 from labkit.analysis import frames
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label
 from labkit.analysis.frames import (
@@ -182,6 +182,11 @@ class _FigureColumn:
         return build_fault_marks(rows["second"], rows["what"], rows["verb"])
 
 
+def _is_selected_arm(arm: str, selection: str) -> bool:
+    """Return whether `selection` is empty, an arm's label, or its name with or without `round-robin`."""
+    return selection in ("", arm_label(arm)) or shorten_arm_name(selection) == shorten_arm_name(arm)
+
+
 def _select_columns(
     runs: RunReference | Sequence[RunReference] | Mapping[Any, RunReference], workload: str, arm: str, request: str
 ) -> list[_FigureColumn]:
@@ -199,7 +204,7 @@ def _select_columns(
             available.append(f"workload={name!r}, arm={arm_name!r}")
             if mixed:
                 available[-1] += f", request={' or '.join(map(repr, mixed))}"
-            if workload not in ("", name, wanted) or arm not in ("", arm_name, arm_label(key[1])):
+            if workload not in ("", name, wanted) or not _is_selected_arm(key[1], arm):
                 continue
             if wanted in mixed:
                 selected_loads.append((*key, wanted, request_stats.tabulate_request_per_second(run, *key, wanted)))

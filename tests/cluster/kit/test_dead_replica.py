@@ -213,6 +213,7 @@ def test_load_is_refused_after_a_crash_and_names_the_nodes_that_labkit_has_ended
     pg3.kill()
     run = load("all")
     assert (run.blocks[0].arm, run.blocks[0].nodes, run.record.omitted_nodes) == ("all-nodes", ["pg1", "pg2"], ["pg3"])
+    assert run.plot("throughput", arm="all-nodes-round-robin").axes
     assert "pg3, which did not respond" in str(run.answer)
     assert {row["series"] for row in build_figure_records(run, run.answer)} == {"script, all nodes, without pg3"}
 
