@@ -36,7 +36,7 @@ class StopMarker:
             files.write_atomically(self.file, self.start, durable=False)
 
     def is_written(self) -> bool:
-        return self.file.exists() and self.file.read_text(encoding="utf-8") == self.start
+        return self.file.exists() and self.file.read_bytes() == self.start.encode()
 
 
 @runtime_checkable

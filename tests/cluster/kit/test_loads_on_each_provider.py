@@ -1,5 +1,6 @@
 """The loads of lab 3 on each provider. tests/notebooks/test_labs.py runs the lab itself only on embedded servers."""
 
+import contextlib
 import os
 import time
 
@@ -64,3 +65,11 @@ def test_killed_replica_is_recorded_as_down_while_the_other_serves(cluster):
     assert set(served_later.node) == {survivor.name}
     assert "down" in set(reads.run.resources().query("node == @victim.name").role)
     assert len(reads.run.plot("cpu").axes) == 1
+
+    labkit.background_load(cluster, "SELECT 1", on="replicas")  # labkit's own kill is no crash
+    victim.start()
+    with contextlib.suppress(labkit.ClusterError):
+        victim.sql("COPY (SELECT) TO PROGRAM 'kill -QUIT $(head -n 1 postmaster.pid)'")
+    wait_until(lambda: not victim.control.running(), 60, "the server to exit")
+    with pytest.raises(labkit.BadInput, match=f"{victim.name}, which crashed"):
+        labkit.background_load(cluster, "SELECT 1", on="replicas")
