@@ -10,9 +10,8 @@ from labkit._internal.number_formatting import format_gib, format_quantity, join
 from labkit.analysis.html_charts.markup import tag
 from labkit.analysis.html_charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS
-from labkit.analysis.report.markdown_text import split_code_spans
 from labkit.analysis.summaries.caveats import SHARED_CPU_TAG
-from labkit.analysis.summaries.html import add_no_break_spaces
+from labkit.analysis.summaries.html import render_inline_code
 from labkit.analysis.summaries.run_conditions import describe_limits, describe_virtual_machine
 from labkit.analysis.summaries.run_warnings import SharedWarning, group_warnings, make_condition_key
 from labkit.clusters.cluster import Cluster
@@ -42,12 +41,6 @@ def build_finding_list(lines: Mapping[str, str | list[str]], runs: Mapping[str, 
     items = [tag("li", tag("b", f"{name}."), " ", _render_line(text)) for name, text in lines.items() if text]
     headlines = [tag("strong", render_inline_code(text)) for text in (*name_unreliable_runs(runs), answer) if text]
     return build_html_output(*headlines, tag("ul", Markup("\n").join(items)))
-
-
-def render_inline_code(sentence: str) -> Markup:
-    """Escape a sentence for HTML, and turn its code spans into <code> elements."""
-    parts = split_code_spans(sentence)
-    return Markup().join(tag("code", text) if is_code else add_no_break_spaces(text) for text, is_code in parts)
 
 
 def _render_line(text: str | list[str]) -> Markup:

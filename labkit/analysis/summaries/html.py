@@ -9,6 +9,7 @@ from labkit.analysis.formatting import describe_validity_problems
 from labkit.analysis.html_charts import Chart, with_style_sheet
 from labkit.analysis.html_charts.markup import tag
 from labkit.analysis.html_charts.notebook_output import CellOutput, build_html_output
+from labkit.analysis.report.markdown_text import split_code_spans
 from labkit.results.schema.answer import Answer, FollowUp, list_setup_lines
 
 _LONG_HEADING_CHARS = 160  # a longer heading gets a smaller font
@@ -76,9 +77,9 @@ def build_follow_up_questions_output(answer: Answer, below: str) -> CellOutput:
 
 
 def render_inline_code(sentence: str) -> Markup:
-    """Escape a sentence for HTML, and turn text in backticks into <code> elements."""
-    parts = re.split("`([^`]+)`", sentence)
-    return Markup().join(tag("code", part) if i % 2 else add_no_break_spaces(part) for i, part in enumerate(parts))
+    """Escape a sentence for HTML, and turn its code spans into <code> elements."""
+    parts = split_code_spans(sentence)
+    return Markup().join(tag("code", text) if is_code else add_no_break_spaces(text) for text, is_code in parts)
 
 
 def add_no_break_spaces(sentence: str) -> str:
