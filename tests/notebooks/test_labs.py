@@ -61,11 +61,14 @@ assert orders.table().errors.sum() == 0
 assert [orders.parameters[name] for name in ("vus", "duration_s")] == [4, 1]
 assert labkit.frames.faults(reads.run).what.tolist() == [f"kill {victim.name}"]
 assert latency.p50_ms[25] >= 50, latency
+assert list(latency.index) == [0, 1, 25]
 """
     notebook = read_lab(3)
     (sweep,) = [cell for cell in notebook.cells if "by_users" in cell.source]
     sweep.metadata.tags.remove("skip-execution")  # as the lab advises; other jobs keep their runs
     sweep.source = sweep.source.replace("(10, 100, 1000)", "(2, 4)").replace("duration_s=1", "duration_s=0.5")
+    (distance,) = [cell for cell in notebook.cells if "delays_ms = " in cell.source]
+    distance.source = distance.source.replace("[1, 5, 25]", "[25, 1, 25]")
     try:
         executed = run_checked_job(notebook, checks, tmp_path, provider="embedded", users=50_000, vus=4, duration_s=1)
     finally:
