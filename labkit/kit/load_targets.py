@@ -123,14 +123,7 @@ def _name_selection(selection: object, nodes: Sequence[Node], policy: names.Poli
 def _resolve_nodes(cluster: Cluster, roles: Mapping[str, str | None], selection: object) -> list[Node]:
     """Return the running nodes that `selection` names, such as "replicas" or a list of nodes. Raises BadInput."""
     if isinstance(selection, str) and selection in _NODE_GROUPS:
-        wanted_roles = {"primary": ["primary"], "replicas": ["replica"], "all": ["primary", "replica"]}[selection]
-        nodes = [node for node in cluster.nodes if roles[node.name] in wanted_roles]
-        if not nodes or (selection == "primary" and len(nodes) > 1):
-            role_summary = _describe_roles(cluster, roles)
-            raise BadInput(f"{selection!r} matches {len(nodes) or 'no'} running nodes: {role_summary}")
-        if selection != "primary":
-            _refuse_crashed_nodes(cluster, roles, selection, nodes)
-        return nodes
+        return _resolve_group(cluster, roles, selection)
     nodes = []
     for item in selection if isinstance(selection, list | tuple) and selection else [selection]:
         node = None
@@ -143,6 +136,18 @@ def _resolve_nodes(cluster: Cluster, roles: Mapping[str, str | None], selection:
             raise BadInput(f"{node.name} does not respond: {_describe_roles(cluster, roles)}")
         nodes.append(node)
     return list(dict.fromkeys(nodes))
+
+
+def _resolve_group(cluster: Cluster, roles: Mapping[str, str | None], group: str) -> list[Node]:
+    """Return the running nodes of "primary", "replicas" or "all". Raises BadInput."""
+    wanted_roles = {"primary": ["primary"], "replicas": ["replica"], "all": ["primary", "replica"]}[group]
+    nodes = [node for node in cluster.nodes if roles[node.name] in wanted_roles]
+    if not nodes or (group == "primary" and len(nodes) > 1):
+        role_summary = _describe_roles(cluster, roles)
+        raise BadInput(f"{group!r} matches {len(nodes) or 'no'} running nodes: {role_summary}")
+    if group != "primary":
+        _refuse_crashed_nodes(cluster, roles, group, nodes)
+    return nodes
 
 
 def _refuse_crashed_nodes(
