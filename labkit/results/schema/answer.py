@@ -153,11 +153,6 @@ class Answer(StoredModel):
         return f"{self.says} {self.adds}".strip()
 
     @property
-    def main_warning(self) -> str:
-        """The most serious warning; empty if there is none."""
-        return self.doubts[0].phrase if self.doubts else ""
-
-    @property
     def leading_warnings(self) -> list[str]:
         """The warnings shown beside the conclusion: observed facts, stalls, stale replicas, fsync, and the next one."""
         facts = (WAITING_COMMITS_TAG, CONTAINER_EXIT_TAG, NO_PORTS_TAG, RESETS_TAG, SERVER_ERROR_TAG)

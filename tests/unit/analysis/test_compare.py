@@ -196,7 +196,7 @@ def test_run_with_cpu_interference_is_inconclusive_and_unknown_interference_only
     assert what in named
     assert found.says.startswith("B has ") if others is None else found.says == "Inconclusive."
     assert ("%" in found.heading) == (others is None)
-    assert "1 of 6 runs" in found.main_warning
+    assert "1 of 6 runs" in found.doubts[0].phrase
 
 
 def test_parameter_differences_between_and_within_comparison_groups_are_reported(make_run: MakeRun) -> None:
@@ -204,8 +204,8 @@ def test_parameter_differences_between_and_within_comparison_groups_are_reported
     assert compare.parameters([four], [six]).set_index("parameter").loc["rounds"].tolist() == [4, 6]
     assert tables.parameters([four], [make_run(**SHORT, rounds=4, seed=3)]).to_numpy().tolist() == [["none"]]
     assert compare.list_inconsistent_parameters([four, six], [six]) == ["duration_s", "rounds"]
-    assert "not repetitions" not in run_comparison.summarize_comparison([four, six], [six]).main_warning
-    assert run_comparison.summarize_comparison([four], [six]).main_warning.startswith("2 parameters differ")
+    assert "not repetitions" not in str(run_comparison.summarize_comparison([four, six], [six]))
+    assert run_comparison.summarize_comparison([four], [six]).doubts[0].phrase.startswith("2 parameters differ")
 
 
 def test_runs_that_cannot_be_compared_are_refused(make_run: MakeRun) -> None:
@@ -265,14 +265,14 @@ def test_runs_in_one_comparison_group_concatenate_time_series_and_pool_latencies
 def test_comparison_warning_names_the_group_whose_requests_failed(make_run: MakeRun) -> None:
     failing = make_run(**SHORT, failures={("get-user", "replicas-round-robin"): 10**6})
     found = run_comparison.summarize_comparison(make_run(**SHORT), failing)
-    assert re.search("100 %.*B failed", found.main_warning)
+    assert re.search("100 %.*B failed", found.doubts[0].phrase)
     assert found.problems == (f"{failing.id}: {failing.answer.problems[0]}",)
 
 
 def test_few_errors_cause_a_warning_but_keep_the_result(make_run: MakeRun) -> None:
     found = make_run(workloads=("get-user",), failures={("get-user", "primary-only"): 2}).answer
     assert (found.problems, found.short_warning) == ((), "errors")
-    assert found.main_warning.startswith("6 of ")
+    assert found.doubts[0].phrase.startswith("6 of ")
     assert found.rows[0].low is not None
 
 
@@ -306,7 +306,7 @@ def test_parameter_warning_precedes_cpu_warning_and_lists_load_parameters_first(
     a = make_run(**SHORT, host_cpu=a_host_cpu(others=0.9, idle=0.0))
     other = make_run(**SHORT, rounds=6, seed=2)
     found = run_comparison.summarize_comparison(a, other)
-    assert "parameters differ" in found.main_warning
+    assert "parameters differ" in found.doubts[0].phrase
     assert found.doubts[1].tag == "shared CPU"
     b = Run(other.path, other.record.model_copy(update={"parameters": dict(other.parameters) | {"vus": 7}}))
     assert run_comparison.summarize_comparison(a, b).next[0].answer.startswith("vus (")

@@ -33,7 +33,7 @@ def test_errors_that_differ_in_values_count_as_one_and_are_escaped(run):
     messages = [f'<b>bad</b>\x1b user {n}: "x{n}" at character {n}\nSTATEMENT:  private' for n in range(30)]
     messages += ['relation "a" does not exist', 'relation "b" does not exist'] * 20
     failed = add_errors(run, {"22P02": 50}, [*messages, *["canceling statement due to user request"] * 40])
-    assert "“<b>bad</b> user …: …” 30 times on pg1" in failed.answer.main_warning
+    assert "“<b>bad</b> user …: …” 30 times on pg1" in failed.answer.doubts[0].phrase
     assert "<b>" not in render_warnings(failed.answer)[0]
 
 
@@ -127,5 +127,5 @@ def test_killed_process_is_named_once_and_memory_only_with_evidence(run, docker_
     failed = add_errors(run, {"08006": 50}, messages, level="LOG")
     (fact,) = list_run_facts(failed)
     assert fact.explains_failures
-    assert "killed" in failed.answer.main_warning
+    assert "killed" in failed.answer.doubts[0].phrase
     assert ("memory" in fact.phrase) == docker_saw_it

@@ -54,7 +54,7 @@ def test_report_prints_a_15_line_summary_and_full_details_on_request(experiment:
         assert rows_taken(printed) <= 15
     *above, more, named, page = printed.splitlines()
     assert max(map(len, above)) <= 100
-    for said in (answer.question, answer.heading, answer.main_warning):
+    for said in (answer.question, answer.heading, *answer.leading_warnings[:1]):
         assert said in " ".join(printed.split())
     assert named == f"run     {run.id}"
     assert Path(page.removeprefix("report  ")).resolve().parents[1] == run.path

@@ -49,7 +49,7 @@ def counted(answer: Answer) -> list[tuple[str, int]]:
 def test_trials_with_cpu_interference_still_count_towards_durability_matrix_losses() -> None:
     quiet = sample("durability-matrix", lambda _: QUIET).answer
     run = sample("durability-matrix", lambda block: BUSY if block.block % 2 else QUIET)
-    assert f"in {len(run.blocks) // 2} of {len(run.blocks)} measurements" in run.answer.main_warning
+    assert f"in {len(run.blocks) // 2} of {len(run.blocks)} measurements" in run.answer.doubts[0].phrase
     assert (run.answer.says, counted(run.answer)) == (quiet.says, counted(quiet))
 
 

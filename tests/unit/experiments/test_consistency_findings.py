@@ -108,7 +108,7 @@ def test_too_few_operations_are_inconclusive_and_the_shortfall_is_reported(consi
     run = consistency_run([a_policy("token-wait", found=few)])
     assert run.answer.says == "Inconclusive."
     assert [row.value for row in run.answer.rows] == [None]
-    assert "2,988 more" in run.answer.main_warning
+    assert "2,988 more" in run.answer.doubts[0].phrase
     assert tables.tabulate_results(run).loc["token-wait", "own write missed"] == "–"
 
 
@@ -127,7 +127,7 @@ def test_read_staleness_is_pooled_over_rounds(consistency_run: MakeRun) -> None:
 def test_violated_policy_guarantee_is_reported(consistency_run: MakeRun) -> None:
     run = consistency_run([a_policy("token-skip", seen={"stale-own-write": 1})])
     assert run.answer.short_warning == "guarantee violated"
-    assert "1 of 20,000" in run.answer.main_warning
+    assert "1 of 20,000" in run.answer.doubts[0].phrase
     assert tables.tabulate_guarantee_violations(run).loc["token-skip", "seen anyway"] == "own write missed"
 
 

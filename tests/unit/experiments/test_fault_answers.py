@@ -108,7 +108,7 @@ def test_durability_matrix_distinguishes_late_acknowledgements_from_a_slow_kill(
     assert "For 2 lost rows" in answer_text(late)
     assert "in flight" in answer_text(late)
     assert "one by one" not in answer_text(late)
-    assert "one by one" in matrix(LOSES | {"lost_late": None, "signalled_ms": None}).answer.main_warning
+    assert "one by one" in matrix(LOSES | {"lost_late": None, "signalled_ms": None}).answer.doubts[0].phrase
 
 
 def test_durability_matrix_with_four_faults_has_two_summary_rows_and_renders_each_fault() -> None:

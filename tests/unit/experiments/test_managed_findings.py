@@ -76,7 +76,7 @@ def test_trial_without_read_back_is_unknown_rather_than_lossless(managed_run: Ma
 def test_writes_that_never_resumed_are_reported_as_an_unending_outage(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(None), a_managed(None), a_managed(20.0)])
     assert re.search("not always.*Patroni", run.answer.says)
-    assert re.search("2 of 3.*not back.*60 s", run.answer.main_warning)
+    assert re.search("2 of 3.*not back.*60 s", run.answer.doubts[0].phrase)
     assert outages(run) == {"Patroni": None}
     assert tables.tabulate_outages(run)["without an end"].tolist() == ["2"]
     beside = managed_run([a_managed(None), a_managed(2.0, manager="repmgr")])
@@ -89,7 +89,7 @@ def test_writes_that_never_resumed_are_reported_as_an_unending_outage(managed_ru
 def test_outage_is_unknown_without_a_write_before_the_fault(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(None, last_before_ns=None, **UNREAD)])
     assert "unknown" in run.answer.says
-    assert re.search("before the fault.*1 trial", run.answer.main_warning)
+    assert re.search("before the fault.*1 trial", run.answer.doubts[0].phrase)
     assert (outages(run), picture_html(run)) == ({"Patroni": None}, "")
     assert set(tables.tabulate_failover_phases(run).iloc[0]) == {"–"}
 
@@ -205,7 +205,7 @@ def test_writer_timeout_counts_in_the_outage_but_not_in_the_ranking_of_managers(
     assert tables.tabulate_recommendations(run)["take"]["Shortest outage"] == "Patroni fastest"
     assert outages(run) == {"Patroni fastest": 10.0, "Patroni default": 10.0}
     assert "10 s (Patroni fastest)" in run.answer.says
-    assert "up to 4 s" in run.answer.main_warning
+    assert "up to 4 s" in run.answer.doubts[0].phrase
 
 
 def test_summary_mentions_an_outage_that_occurred_in_only_some_trials(managed_run: MakeRun) -> None:
@@ -276,7 +276,7 @@ def test_failover_of_a_partitioned_synchronous_primary_is_not_needless(managed_r
     run = managed_run([a_managed(10.0, **cut), a_managed(0.1, mode="async", **cut)])
     assert tables.tabulate_needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["–", "1 of 1"]
     assert "took over in 1 of the 1 trial" in answer_text(run)
-    assert "add is unknown" in run.answer.main_warning
+    assert "add is unknown" in run.answer.doubts[0].phrase
 
 
 def test_skipped_manager_is_named_with_its_reason(managed_run: MakeRun) -> None:

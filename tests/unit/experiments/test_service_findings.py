@@ -95,7 +95,7 @@ def test_latency_parts_sum_to_the_total_latency(service_run: Run) -> None:
 def test_latency_breakdown_is_withheld_when_parts_do_not_sum_to_the_total(make_service_run: MakeRun) -> None:
     run = make_service_run(timed_slower=1.1, pools=(), policies=())
     assert run.answer.short_warning == "parts unknown"
-    assert re.search("110|109", run.answer.main_warning)
+    assert re.search("110|109", run.answer.doubts[0].phrase)
     assert "of its time" not in run.answer.heading
     assert isinstance(build_summary_chart(run), ChangeChart)
 

@@ -376,7 +376,7 @@ def test_k6_rate_uses_complete_seconds_and_latency_uses_all_requests(saved: Call
         3.5,
         1,
     ]
-    assert "dropped 1 iteration" in run.answer.main_warning
+    assert "dropped 1 iteration" in run.answer.doubts[0].phrase
     assert "secret" not in (run.path / "run.json").read_text("utf-8")
 
 

@@ -144,7 +144,7 @@ def test_variant_keeps_its_clock_resolution_beside_a_finer_one() -> None:
 def test_workload_that_the_baseline_lacks_is_named_and_leaves_its_threshold_undecided() -> None:
     old, new = (record(side, [[50] * 50] * 3).assign(workload="search") for side in ("old", "new"))
     run = import_requests("table", old, new, new.assign(workload="login"))
-    assert "login" in run.answer.main_warning
+    assert "login" in run.answer.doubts[0].phrase
     assert [row.verdict for row in labkit.expect(run, "mean < +20 %").rows] == ["held", "cannot tell"]
 
 

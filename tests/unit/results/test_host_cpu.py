@@ -322,7 +322,7 @@ def test_run_from_an_older_release_reports_its_cpu_interference(make_run: MakeRu
     assert np.isnan(found["lab"]).all()
     (message,) = frames.disturbances(run)
     assert re.search(r"12 of 12.*labkit among.*1\.26 of 2", message)
-    assert run.answer.main_warning.startswith("Other programs used 63 % of the CPU:")
+    assert run.answer.doubts[0].phrase.startswith("Other programs used 63 % of the CPU:")
     assert tables.utilisation(run)["lab, cores"].tolist() == ["–"] * 4
 
 
@@ -333,7 +333,7 @@ def test_cpu_interference_is_reported_only_for_blocks_that_were_not_rerun(make_r
     run.update(blocks=[*disturbed, *run.blocks[3:]])
     (message,) = frames.disturbances(run)
     assert re.search(r"3 of 12.*programs used 0\.9 of 2", message)
-    assert re.search("45 %.*3 of 12", run.answer.main_warning)
+    assert re.search("45 %.*3 of 12", run.answer.doubts[0].phrase)
     own = Caveat(phrase="One thing more", tag="own")
     assert [doubt.tag for doubt in caveats.add_cpu_warnings(run, [own])] == ["own", "shared CPU"]
     run.update(blocks=[block.with_changes(replaced=True) for block in run.blocks[:4]] + list(run.blocks[4:]))

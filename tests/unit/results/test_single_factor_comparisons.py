@@ -149,7 +149,7 @@ def test_summary_separates_the_effects_of_replicas_and_connections(make_run: Mak
 
 def test_legacy_run_warns_that_nodes_and_connections_both_differ(make_run: MakeRun) -> None:
     run = make_run(pools_to_each_node=True, rounds=3, workloads=("get-user",))
-    assert re.search("nodes.*connections.*unknown", run.answer.main_warning)
+    assert re.search("nodes.*connections.*unknown", run.answer.doubts[0].phrase)
 
 
 def test_legacy_and_current_runs_differ_in_effective_connections(
