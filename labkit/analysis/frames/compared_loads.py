@@ -59,7 +59,7 @@ class ComparedLoad:
 
     @property
     def conditions(self) -> Conditions:
-        return read_conditions(self.run, self.workload, self.step)
+        return read_conditions(self.run, self.workload, self.arm, self.step)
 
     @cached_property
     def is_valid(self) -> bool:

@@ -84,7 +84,8 @@ def side_by_side(runs: RunsByTitle, *, paired: bool = False, brief: bool = False
     - workload (str). Each HTTP request of a mix also has rows of its own, without resources.
     - checksum (str, of a script's text), vus, rate, connections (float): only if a list or a sweep mixes their values,
       or if several values have two or more columns each. Each value then has its own rows.
-    - any other option that shapes the load, such as define or hit_ratio: only if a list mixes its values.
+    - nodes (float, how many served the load), and any other option that shapes the load, such as define or hit_ratio:
+      only if a list mixes its values.
     - node (str): the primary first, then the other servers and containers; "" for the figures of the requests.
     - metric (str): a column of `run.table()` or `run.resources()`.
     - one column (float) for each arm or title; NaN if the figure was not measured.

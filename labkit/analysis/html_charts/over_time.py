@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from labkit._internal.names import shorten_arm_name
 from labkit.analysis import frames
 from labkit.analysis.formatting import SEPARATE_TURNS_NOTE, arm_label
 from labkit.analysis.frames import (
@@ -193,6 +194,11 @@ def has_request_time_series(run: Run) -> bool:
     return any(block.reported is None for block in _list_load_blocks(run))
 
 
+def _shorten_arm_names(frame: pd.DataFrame) -> pd.DataFrame:
+    """Remove `round-robin` from the arms' names, so that runs with and without it share a plot."""
+    return frame.assign(arm=frame["arm"].map(shorten_arm_name, na_action="ignore"))
+
+
 def _list_load_blocks(run: Run) -> list[LoadBlock]:
     return measured_blocks.list_result_blocks(run) if any(isinstance(block, LoadBlock) for block in run.blocks) else []
 
@@ -212,7 +218,7 @@ class _LoadTimeSeries:
         groups = [("A", a), ("B", b)]
         blocks = [(group, block) for group, runs in groups for run in runs for block in _list_load_blocks(run)]
         self._plot_keys = {
-            (block.workload, block.arm, group): (f"{block.workload}, {arm_label(block.arm)}", group)
+            (block.workload, shorten_arm_name(block.arm), group): (f"{block.workload}, {arm_label(block.arm)}", group)
             if b
             else (block.workload, block.arm)
             for group, block in blocks
@@ -223,7 +229,7 @@ class _LoadTimeSeries:
         self.measured = set(self._plot_keys.values())
         self.dividers: dict[PlotKey, list[float]] = {plot_key: [] for plot_key in self.measured}
         for group, block in blocks:
-            if plot_key := self._plot_keys.get((block.workload, block.arm, group)):
+            if plot_key := self._plot_keys.get((block.workload, shorten_arm_name(block.arm), group)):
                 ends = self.dividers[plot_key]
                 ends.append((ends[-1] if ends else 0.0) + block.measured_s)
 
@@ -234,10 +240,11 @@ class _LoadTimeSeries:
         for (workload, arm, group), plot_key in self._plot_keys.items():
             offset_s = 0.0
             for run in self._a if group == "A" else self._b:
+                blocks = [b for b in _list_load_blocks(run) if (b.workload, shorten_arm_name(b.arm)) == (workload, arm)]
                 with contextlib.suppress(RunUnreadable):  # The metrics do not depend on a damaged event log.
-                    rows = filter_rows(tabulate_operations(run), workload=workload, arm=arm)
+                    rows = filter_rows(_shorten_arm_names(tabulate_operations(run)), workload=workload, arm=arm)
                     marks[plot_key] += build_fault_marks(rows["second"] + offset_s, rows["what"], rows["verb"])
-                offset_s += sum(b.measured_s for b in _list_load_blocks(run) if (b.workload, b.arm) == (workload, arm))
+                offset_s += sum(block.measured_s for block in blocks)
         return marks
 
     @cached_property
@@ -284,7 +291,7 @@ class _LoadTimeSeries:
         """Return the lines of one metric for each plot that has any."""
         if self._lacks_requests(metric):
             return {}
-        frame = self._read_rows(metric)
+        frame = _shorten_arm_names(self._read_rows(metric))
         loads: Any = metric_series.select_series(frame, metric).groupby(["workload", "arm", "run"], sort=False)
         hidden, keys = self._list_hidden_nodes(frame), self._plot_keys
         plots = {

@@ -380,6 +380,11 @@ _IGNORED_PARAMETERS = ("run_id", "cluster", "keep_cluster", "seed_is_random")
 
 def _parameter_value(run: Run, name: str) -> object:
     value = recorded_options.read_options(run).get(name)
+    return _normalize_option(name, value)
+
+
+def _normalize_option(name: str, value: object) -> object:
+    """Remove `round-robin` from the names of a load test's targets, because `policy` is a parameter of its own."""
     return shorten_arm_name(str(value)) if name == "on" and value else value
 
 
@@ -401,13 +406,21 @@ def parameters(a: RunGroup, b: RunGroup) -> pd.DataFrame:
         ignored.add("seed")
     used = [recorded_options.read_used_options(run) for run in (*a, *b)]
     for name in dict.fromkeys(name for run in (*a, *b) for name in run.parameters):
-        if name not in ignored and len({options[name] for options in used if name in options}) > 1:
+        values = {_normalize_option(name, options[name]) for options in used if name in options}
+        if name not in ignored and len(values) > 1:
             rows.append({"parameter": name, "A": _describe_values(a, name), "B": _describe_values(b, name)})
+    omitted = [_describe_omitted_nodes(group) for group in (a, b)]
+    if omitted[0] != omitted[1]:
+        rows.append({"parameter": "nodes left out", "A": omitted[0], "B": omitted[1]})
     rows += [
         {"parameter": entry.thing, "A": " or ".join(entry.a), "B": " or ".join(entry.b)}
         for entry in list_server_differences(a, b)
     ]
     return pd.DataFrame([*rows, *_list_connection_differences(a, b)], columns=["parameter", "A", "B"], dtype=object)
+
+
+def _describe_omitted_nodes(group: RunGroup) -> str:
+    return " or ".join(sorted({", ".join(run.record.omitted_nodes) or "none" for run in group}))
 
 
 def _list_connection_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any]]:
@@ -419,7 +432,7 @@ def _list_connection_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any
         return []
     first, second = (
         {
-            block.arm: sum(block.connections.values())
+            shorten_arm_name(block.arm): sum(block.connections.values())
             for run in group
             for block in run.blocks
             if isinstance(block, LoadBlock)
@@ -427,7 +440,7 @@ def _list_connection_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any
         for group in (a, b)
     )
     return [
-        {"parameter": f"connections of {shorten_arm_name(arm)}", "A": first[arm], "B": second[arm]}
+        {"parameter": f"connections of {arm}", "A": first[arm], "B": second[arm]}
         for arm in first
         if arm in second and first[arm] != second[arm]
     ]
@@ -478,10 +491,13 @@ def together(frame_of: Callable[[Run], pd.DataFrame], a: RunGroup, b: RunGroup) 
             if "second" not in frame and len(group) == 1:
                 frames.append(frame.assign(run=name))
                 continue
-            begins = [ends.get(key, 0.0) for key in zip(frame["workload"], frame["arm"], strict=True)]
+            begins = [
+                ends.get(key, 0.0) for key in zip(frame["workload"], map(shorten_arm_name, frame["arm"]), strict=True)
+            ]
             frames.append(frame.assign(second=frame["second"] + begins, round=frame["round"] + rounds, run=name))
             for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
-                ends[workload, arm] = ends.get((workload, arm), 0.0) + sum(block.measured_s for block in blocks)
+                key = workload, shorten_arm_name(arm)
+                ends[key] = ends.get(key, 0.0) + sum(block.measured_s for block in blocks)
             rounds += 1 + max(
                 block.facts.round for _, _, blocks in group_blocks_by_workload_and_arm(run) for block in blocks
             )

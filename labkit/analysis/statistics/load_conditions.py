@@ -1,10 +1,11 @@
-"""The conditions that repetitions of a workload must share: its scripts, and every option that shapes its load."""
+"""The conditions that repetitions of a workload must share: its scripts, its number of nodes, and its options."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.results import digests, recorded_options
+from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
 
 Conditions = Mapping[str, str | float]
@@ -15,9 +16,10 @@ Every load has the `MAIN_CONDITIONS`. One that does not apply, such as the users
 
 CHECKSUM = "checksum"
 _CHECKSUM_CHARS = 6
+_NODES = "nodes"
 _MAIN_OPTIONS = ("vus", "rate", "connections")
 MAIN_CONDITIONS = (CHECKSUM, *_MAIN_OPTIONS)
-_SPLIT_FIRST = ((CHECKSUM,), ("vus", "rate"))
+_SPLIT_FIRST = ((CHECKSUM,), ("vus", "rate"), (_NODES,))
 _SPLIT_LAST = (("connections",), ("processes",))
 """The defaults of these depend on other options and the target, so they separate only runs that are otherwise equal."""
 
@@ -25,15 +27,27 @@ type _Values = tuple[str | float, ...]
 type _Part[T] = tuple[Conditions, list[list[T]]]
 
 
-def read_conditions(run: Run, workload: str, step: float = 0.0) -> Conditions:
-    """Return the conditions of a run's workload. `step` is the number of users at one step of a concurrency sweep."""
+def read_conditions(run: Run, workload: str, arm: str, step: float = 0.0) -> Conditions:
+    """Return the conditions of a workload on an arm. `step` is the number of users at a step of a concurrency sweep."""
     options = {
         name: value
         for name, value in recorded_options.read_used_options(run, workload).items()
         if value is not None and recorded_options.shapes_load(run.experiment, name)
     }
     main = {name: float(options.get(name) or 0) for name in _MAIN_OPTIONS}
-    return {CHECKSUM: compute_script_checksum(run), **options, **main, "vus": float(step) or main["vus"]}
+    main["vus"] = float(step) or main["vus"]
+    return {CHECKSUM: compute_script_checksum(run), **_read_node_count(run, arm), **options, **main}
+
+
+def _read_node_count(run: Run, arm: str) -> Conditions:
+    """Return how many nodes served an arm, if labkit has chosen them.
+
+    The primary alone has no count, so that it is the baseline for every number of replicas.
+    """
+    is_sql_load = bool(recorded_options.get_roles(run.experiment)) and "url" not in run.parameters
+    nodes = {node for block in run._blocks_of(LoadBlock) if block.arm == arm for node in block.nodes}
+    primaries = {node.name for node in run.record.nodes if node.role == "primary"}
+    return {_NODES: float(len(nodes))} if is_sql_load and nodes - primaries else {}
 
 
 def compute_script_checksum(run: Run) -> str:
@@ -66,8 +80,8 @@ def describe_conditions(conditions: Conditions) -> list[str]:
 def _describe_condition(name: str, value: str | float) -> str:
     if isinstance(value, str | bool):
         return f"no {name}" if value == "" else f"{name} {value}"
-    if name in ("vus", "connections"):
-        return format_quantity(round(value), "user" if name == "vus" else "connection")
+    if noun := {"vus": "user", "connections": "connection", _NODES: "node"}.get(name):
+        return format_quantity(round(value), noun)
     return f"{name} {value:,.10g}"
 
 
@@ -80,7 +94,7 @@ def split_into_repetitions[T](series: Sequence[Sequence[T]], read: Callable[[T],
     """
     with_conditions = [[(item, read(item)) for item in items] for items in series]
     present = dict.fromkeys(name for items in with_conditions for _, conditions in items for name in conditions)
-    others = [(name,) for name in present if name not in MAIN_CONDITIONS and (name,) not in _SPLIT_LAST]
+    others = [(name,) for name in present if name not in (*MAIN_CONDITIONS, _NODES) and (name,) not in _SPLIT_LAST]
     parts: list[_Part[tuple[T, Conditions]]] = [({}, with_conditions)]
     for names in (*_SPLIT_FIRST, *others, *_SPLIT_LAST):
         parts = [

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from labkit._internal.names import shorten_arm_name
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.load_conditions import (
@@ -26,6 +27,10 @@ class RowKey(NamedTuple):
     workload: str
     arm: str
     step: float = 0.0  # the number of users in a concurrency sweep, else 0
+
+    def without_policy(self) -> RowKey:
+        """Return the key by which rows are paired. `replicas-round-robin` and `replicas` are the same arm."""
+        return self._replace(arm=shorten_arm_name(self.arm))
 
 
 @dataclass(frozen=True)
@@ -71,8 +76,9 @@ class RowPair[T]:
 
     @property
     def arms(self) -> list[str]:
-        """The baseline's arm, and the candidate's if it is another."""
-        return list(dict.fromkeys(row.key.arm for row in self.rows))
+        """The baseline's arm, and the candidate's if it is another. An arm with two names gets the shorter one."""
+        names_by_arm = group_by((row.key.arm for row in self.rows), shorten_arm_name)
+        return [min(names, key=len) for names in names_by_arm.values()]
 
     @property
     def workload(self) -> str:
@@ -116,8 +122,8 @@ def pair_rows[T](
     before, after = _collect_rows(baseline, read_rows), _collect_rows(candidate, read_rows)
     are_scripts = all(run.record.scripts for run in (*baseline, *candidate))
     counterparts = _choose_counterparts(before, after, across_workloads or are_scripts)
-    pairs = [RowPair(key, rows, after.get(counterparts[key], [])) for key, rows in before.items()]
-    pairs += [RowPair(key, [], rows) for key, rows in after.items() if key not in counterparts.values()]
+    pairs = [RowPair(rows[0].key, rows, after.get(counterparts[key], [])) for key, rows in before.items()]
+    pairs += [RowPair(rows[0].key, [], rows) for key, rows in after.items() if key not in counterparts.values()]
     return [part for pair in pairs for part in _split_by_conditions(pair)]
 
 
@@ -125,7 +131,7 @@ def _collect_rows[T](
     runs: Sequence[Run], read_rows: Callable[[Run], Mapping[RowKey, T]]
 ) -> dict[RowKey, list[RunRow[T]]]:
     rows = [RunRow(run, key, data) for run in runs for key, data in read_rows(run).items()]
-    return group_by(rows, lambda row: row.key)
+    return group_by(rows, lambda row: row.key.without_policy())
 
 
 def _choose_counterparts(
@@ -142,8 +148,12 @@ def _choose_counterparts(
 
 
 def _split_by_conditions[T](pair: RowPair[T]) -> list[RowPair[T]]:
-    parts = split_into_repetitions([pair.before, pair.after], lambda row: read_conditions(row.run, row.key.workload))
+    parts = split_into_repetitions([pair.before, pair.after], _read_row_conditions)
     return [RowPair(pair.key, before, after, conditions) for conditions, (before, after) in parts]
+
+
+def _read_row_conditions[T](row: RunRow[T]) -> Conditions:
+    return read_conditions(row.run, row.key.workload, row.key.arm)
 
 
 def explain_nothing_in_common(runs: Sequence[Run]) -> str:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from labkit._internal.names import PRIMARY_ONLY
+from labkit._internal.names import PRIMARY_ONLY, shorten_arm_name
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.statistics.load_conditions import Conditions, describe_conditions
 from labkit.analysis.thresholds.parser import TRIAL_METRICS, Threshold, format_threshold_error
@@ -38,7 +38,8 @@ class ThresholdTarget:
     def is_selected_by(self, threshold: Threshold) -> bool:
         """Return whether this target has every name in the threshold's prefix, as in `replicas: p99 < 5 ms`."""
         aliases = [*self.names, *map(arm_label, self.names), *(["primary"] if PRIMARY_ONLY in self.names else [])]
-        return {part.strip() for name in aliases for part in name.casefold().split(",")} >= set(threshold.names)
+        parts = {part.strip() for name in aliases for part in name.casefold().split(",")}
+        return set(map(shorten_arm_name, parts)) >= set(map(shorten_arm_name, threshold.names))
 
     def format_short_title(self, all_targets: Sequence[ThresholdTarget]) -> str:
         """Return a short title that tells this target apart from `all_targets`.

@@ -8,6 +8,7 @@ from fixtures.synthetic_runs import ARMS, as_if_asked, sample_of
 
 import labkit
 from generate.recorded_options import collect_roles, render_option_roles
+from labkit._internal import names
 from labkit.analysis.frames import metric_series
 from labkit.analysis.frames.search_hit_ratio import describe_hit_ratio, workload_label
 from labkit.analysis.metric_definitions import METRICS_BY_KEY
@@ -72,6 +73,30 @@ def test_each_value_has_its_own_rows_and_curves(measure, workload, arm, option, 
     assert list(groups) == [f"{workload}, {phrase}" for phrase in phrases]
     curves = metric_series.select_series(compare.tabulate_latency_ecdfs(before, after), METRICS_BY_KEY["distribution"])
     assert list(curves["line"].unique()) == phrases
+
+
+def test_loads_on_different_numbers_of_nodes_are_not_repetitions(measure):
+    both, one = measure(arm=ARMS[1]), measure(arm=ARMS[1])
+    blocks = [block.with_changes(nodes=["pg2"], connections={"pg2": 4}) for block in one.blocks]
+    one.update(blocks=blocks, omitted_nodes=["pg3"])
+    primary = measure()
+    rates = read_rates({"before": primary, "after": [both, one]})
+    assert rates["nodes"].tolist() == [1, 2]
+    assert rates[["before", "after"]].notna().all(axis=None)
+    assert labkit.compare(primary, [both, one]).loc["requests_per_s", "nodes"].tolist() == [1, 2]
+    assert compare.parameters(both, one).to_numpy().tolist() == [["nodes left out", "none", "pg3"]]
+
+
+def test_arm_is_the_same_with_and_without_round_robin_in_its_name(make_run):
+    options = {"workloads": ("get-user",), "rounds": 3, "block_s": 0.5, "vus": 4, "rate": 200}
+    stored, new, candidate = (make_run(seed=seed, **options) for seed in (1, 2, 3))
+    for run in (new, candidate):
+        run.update(blocks=[block.with_changes(arm=names.shorten_arm_name(block.arm)) for block in run.blocks])
+    assert labkit.compare([stored, new], candidate).loc["requests_per_s", "arm"].tolist() == [ARMS[0], "replicas"]
+    assert list(read_rates({"all": [stored, new]}).columns[-2:]) == [ARMS[0], "replicas"]
+    for arm in (ARMS[1], "replicas"):
+        assert labkit.expect(candidate, f"{arm}: requests/s > -50 %", against=stored).rows
+    assert set(compare.runs([stored, new], candidate)["arm"]) == {ARMS[0], "replicas"}
 
 
 def test_baseline_and_candidate_may_differ_in_an_option(measure):
