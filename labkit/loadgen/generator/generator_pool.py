@@ -10,12 +10,13 @@ import math
 import os
 import platform
 import signal
+import sys
 import tempfile
 import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import BrokenExecutor, Executor, Future
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn, Protocol, Self
@@ -50,7 +51,7 @@ _MAX_SPARES_PER_SIZE = 2
 """How many idle pools of one size are kept: one for a background load and one for a foreground load."""
 _MAX_SPARE_PROCESSES = 12
 """How many idle processes are kept, unless the latest pool alone has more. Pools of 1, 1, 2, 3 and 4 all fit."""
-_spares: list[tuple[GeneratorPool, dict[str, str]]] = []
+_spares: list[tuple[GeneratorPool, _WorkerEnvironment]] = []
 """Idle pools, oldest first, kept for reuse because starting a process takes a second. They exit with this process.
 
 Each is stored with the environment that it was started in. It is reused only if the environment is unchanged, because
@@ -373,10 +374,25 @@ class GeneratorPool:
         self.close()
 
 
+@dataclass(frozen=True)
+class _WorkerEnvironment:
+    """The state that a worker inherits from this process when it starts."""
+
+    variables: dict[str, str]
+    working_directory: Path
+    import_path: tuple[str, ...]
+
+
+def _read_worker_environment() -> _WorkerEnvironment:
+    variables = dict(os.environ)
+    variables.pop("PYTEST_CURRENT_TEST", None)  # pytest changes it for every test, and no load depends on it.
+    return _WorkerEnvironment(variables, Path.cwd(), tuple(sys.path))
+
+
 def start_spare_generators() -> None:
     """Start idle load generator processes in the background, so that later loads need not wait for their start-up."""
     while _count_spares(1) < _MAX_SPARES_PER_SIZE:
-        _spares.append((GeneratorPool(wait=False), dict(os.environ)))
+        _spares.append((GeneratorPool(wait=False), _read_worker_environment()))
 
 
 @contextlib.contextmanager
@@ -385,8 +401,8 @@ def borrow_generators(processes: int, executor: Executor | None) -> Iterator[Gen
 
     A pool of local processes is kept for reuse afterwards, unless the with-block raises.
     """
-    environment = dict(os.environ)
-    spare = _take_spare(processes) if executor is None else None
+    environment = _read_worker_environment()
+    spare = _take_spare(processes, environment) if executor is None else None
     generators = spare or GeneratorPool(processes, executor, wait=False)
     with contextlib.ExitStack() as closing:
         yield closing.enter_context(generators)
@@ -401,12 +417,12 @@ def _count_spares(processes: int) -> int:
     return sum(generators.shards == processes for generators, _ in _spares.copy())
 
 
-def _take_spare(processes: int) -> GeneratorPool | None:
+def _take_spare(processes: int, current: _WorkerEnvironment) -> GeneratorPool | None:
     """Return an idle pool of this size, if there is one. Close the idle pools that can no longer be used."""
     taken = None
     for spare in reversed(_spares.copy()):
         generators, environment = spare
-        if environment != os.environ or not generators.are_workers_alive():
+        if environment != current or not generators.are_workers_alive():
             if _remove_spare(spare):
                 generators.close()
         elif taken is None and generators.shards == processes and _remove_spare(spare):
@@ -421,7 +437,7 @@ def _close_oldest_spares() -> None:
             spare[0].close()
 
 
-def _remove_spare(spare: tuple[GeneratorPool, dict[str, str]]) -> bool:
+def _remove_spare(spare: tuple[GeneratorPool, _WorkerEnvironment]) -> bool:
     """Remove a pool from the idle ones. Return False if another thread has already taken it."""
     try:
         _spares.remove(spare)
