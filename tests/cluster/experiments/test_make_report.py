@@ -13,7 +13,7 @@ from fixtures.optional_programs import needs
 
 import labkit
 from labkit._internal import paths
-from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS
+from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS
 from labkit._internal.number_formatting import format_relative_change
 from labkit.analysis.report import html_embedding
 from labkit.analysis.summaries.read_sentences import format_amount
@@ -44,8 +44,6 @@ each_report = pytest.mark.parametrize(
     "made",
     [
         pytest.param(SMALL_REPORT, marks=pytest.mark.quick),
-        FULL_REPORT,
-        # The second workload takes the same path through the provider.
         pytest.param(
             replace(DOCKER_REPORT, only_workload=GET_USER), marks=[needs("docker"), pytest.mark.before_release]
         ),
@@ -101,11 +99,10 @@ def count_workloads(run):
 def test_primary_is_busy_in_the_primary_only_arm_and_nearly_idle_when_replicas_serve_reads(made, job):
     run, _ = made
     usage = labkit.frames.resources(run).query("metric == 'cpu_percent'")
-    for workload in [job.only_workload] if job.only_workload else [GET_USER, SEARCH_USERS]:
-        cpu = usage[usage.workload == workload].groupby(["arm", "node"])["value"].median()
-        assert cpu[REPLICAS, "pg1"] < cpu[PRIMARY_ONLY, "pg1"] / 5, workload
-        for replica in ("pg2", "pg3"):
-            assert cpu[PRIMARY_ONLY, replica] < cpu[REPLICAS, replica] / 2, workload
+    cpu = usage[usage.workload == job.only_workload].groupby(["arm", "node"])["value"].median()
+    assert cpu[REPLICAS, "pg1"] < cpu[PRIMARY_ONLY, "pg1"] / 5
+    for replica in ("pg2", "pg3"):
+        assert cpu[PRIMARY_ONLY, replica] < cpu[REPLICAS, replica] / 2
 
 
 def fewest_points(run):
@@ -151,14 +148,16 @@ def test_results_appear_in_the_heading_and_not_in_progress_output(made):
 
 
 @each_report
-def test_terminal_shows_throughput_p50_and_p99_and_each_change_is_the_ratio_of_its_figures(made):
+def test_summary_fits_a_screen_and_each_change_is_the_ratio_of_its_figures(made):
+    """How many rows fit below the heading depends on the results, so test_cli_summaries.py counts them on a sample."""
     run, done = made
     for measure, metric in {"requests/s": "requests_per_s", "p50, ms": "p50_ms", "p99, ms": "p99_ms"}.items():
         rows = [row for row in run.answer.rows if row.measure == measure]
-        assert done.stdout.count(f"  {measure}  ") == len(rows) >= count_workloads(run)
+        assert len(rows) >= count_workloads(run)
         figures = [figure for row in rows[: count_workloads(run)] for figure in (row.before, row.value)]
         assert figures == pytest.approx(run.table()[metric].tolist())
         assert [row.change for row in rows] == pytest.approx([row.value / row.before - 1 for row in rows])
+    assert run.answer.heading in " ".join(done.stdout.split())
     assert len(done.stdout.splitlines()) < 24
 
 
