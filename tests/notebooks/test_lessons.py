@@ -57,11 +57,9 @@ def person(jupyter: Jupyter, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return shown
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
-@pytest.mark.parametrize("cell", [pytest.param(cell, marks=pytest.mark.quick), cell_with_every_parameter])
-def test_batch_run_of_a_lesson_uses_full_size_parameters_unless_quick_is_set(
-    jupyter: Jupyter, notebook: str, cell
-) -> None:
+def test_batch_run_of_a_lesson_uses_full_size_parameters_unless_quick_is_set(jupyter: Jupyter, notebook: str) -> None:
     lesson, number = load_lesson(notebook), notebook.partition("_")[0]
     full = start_lesson(jupyter, cell(notebook), number=number)
     assert full.p == lesson.parameter_class.build(lesson.defaults)

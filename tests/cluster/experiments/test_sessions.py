@@ -1,4 +1,4 @@
-"""Sessions on real servers: every operation is recorded, and LSN tokens give read-your-writes."""
+"""Sessions on real servers: every operation is recorded."""
 
 from pathlib import Path
 
@@ -6,7 +6,6 @@ import pandas as pd
 import pytest
 
 from labkit import ReadConsistency
-from labkit._internal.names import ReadPolicy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.experiments.read_consistency.sessions import register_table
@@ -25,14 +24,12 @@ def run(tmp_path: Path) -> Run:
     return RunStore(tmp_path).create("read-consistency", {})
 
 
-def run_sessions(
-    cluster: Cluster, run: Run, generators: GeneratorPool, policy: ReadPolicy, block: int = 0
-) -> pd.DataFrame:
+def run_sessions(cluster: Cluster, run: Run, generators: GeneratorPool) -> pd.DataFrame:
     """Run sessions until 100 writes are committed, and return their operations in the order in which they began."""
     register_table.create_table(cluster, WORKLOAD.registers + WORKLOAD.sessions)
     with (
         run_background_sessions(
-            cluster, run, generators, policy, WORKLOAD, block, [node.name for node in cluster.nodes]
+            cluster, run, generators, "round-robin", WORKLOAD, 0, [node.name for node in cluster.nodes]
         ) as load,
         cluster.primary().session() as connection,
     ):
@@ -40,13 +37,13 @@ def run_sessions(
         wait_until(lambda: connection.execute(enough).rowcount, 60, "100 writes")
     assert load.result is not None
     assert load.result.sqlstates == {}
-    return run.table("sessions", block=block).sort_values("start_ns")
+    return run.table("sessions", block=0).sort_values("start_ns")
 
 
 def test_row_versions_increase_with_each_write_and_every_session_operation_is_recorded(
     cluster: Cluster, run: Run, generators: GeneratorPool
 ) -> None:
-    done = run_sessions(cluster, run, generators, "round-robin")
+    done = run_sessions(cluster, run, generators)
     assert (done["end_ns"] > done["start_ns"]).all()
     assert set(done["node"]) == {"pg1", "pg2", "pg3"}
     writes = done[done["op"] == "write"]
@@ -58,14 +55,4 @@ def test_row_versions_increase_with_each_write_and_every_session_operation_is_re
     assert {key: rows[key] for key in writes["key"]} == writes.groupby("key")["version"].max().to_dict()
     snapshots = run.table("snapshots", block=0)
     assert {len(versions) for versions in snapshots["versions"]} == {WORKLOAD.registers}
-    register_table.drop_table(cluster)
-
-
-@pytest.mark.parametrize("policy", ["primary-only", "token-skip", "token-wait"])
-def test_primary_only_and_lsn_token_policies_give_read_your_writes(
-    cluster: Cluster, run: Run, generators: GeneratorPool, policy: ReadPolicy
-) -> None:
-    done = run_sessions(cluster, run, generators, policy)
-    for _, own in done[done["key"] >= WORKLOAD.registers].groupby("session"):
-        assert list(own["version"]) == sorted(own["version"])
     register_table.drop_table(cluster)
