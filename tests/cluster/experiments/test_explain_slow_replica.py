@@ -7,10 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from fixtures.clusters import MakeCluster
 
 import labkit
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.read_scaling import findings
@@ -24,16 +25,26 @@ from labkit.loadgen.workloads.script.parser import parse_script
 SLOW = "SELECT count(*), pg_sleep(CASE WHEN pg_is_in_recovery() AND random() < 0.5 THEN 20 ELSE 0.05 END) FROM towns"
 
 
-@pytest.fixture
-def towns(make_cluster: MakeCluster) -> Cluster:
-    """Return a cluster whose replica immediately cancels queries that conflict with replay."""
-    made = make_cluster(replicas=1)
+@pytest.fixture(scope="module")
+def servers(lab_data: Path) -> Iterator[Cluster]:
+    """Yield a cluster whose replica immediately cancels queries that conflict with replay."""
+    assert lab_data
+    made = EmbeddedProvider().up(ClusterSpec("conflicts", replicas=1))
     made.nodes[1].configure({"hot_standby_feedback": "off", "max_standby_streaming_delay": "0"})
-    with made.primary().session() as connection:
+    yield made
+    EmbeddedProvider().down(made.name, purge=True)
+
+
+@pytest.fixture
+def towns(servers: Cluster) -> Cluster:
+    """Return that cluster with a new table, and with replay running."""
+    servers.nodes[1].sql("SELECT pg_wal_replay_resume()")
+    with servers.primary().session() as connection:
+        connection.execute("DROP TABLE IF EXISTS towns")
         connection.execute("CREATE TABLE towns AS SELECT i AS id FROM generate_series(1, 10) AS i")
         connection.execute("CREATE INDEX ON towns (id)")
-    made.wait_for_catchup(20)
-    return made
+    servers.wait_for_catchup(20)
+    return servers
 
 
 def is_sleeping(replica) -> bool:
@@ -125,6 +136,7 @@ def test_explain_accepts_connection_strings_and_reflects_replica_settings(towns:
     replica.configure({"enable_seqscan": "off", "work_mem": "64kB"})
     wait_until(lambda: replica.settings(["work_mem"]) == {"work_mem": "64kB"}, 20, "the settings")
     found = labkit.explain(f"{replica.url} {primary.url}", "SELECT * FROM towns WHERE id > 0", seconds=0.2)
+    replica.configure({"enable_seqscan": None, "work_mem": None})
     assert found.measured.primary.plan != found.measured.replica.plan
     with pytest.raises(BadInput, match="primaries: 1, replicas: 0"):
         labkit.explain(str(primary.url), "SELECT 1")

@@ -9,6 +9,7 @@ from labkit.kit.measuring import cluster_for_run
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("lab_data", "small_clusters")
 def test_cluster_is_recreated_with_fewer_replicas_unless_the_user_created_it() -> None:
     try:
         for replicas in (1, 0):

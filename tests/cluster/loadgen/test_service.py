@@ -1,18 +1,23 @@
-"""The HTTP service's responses: endpoints, errors, headers and metrics."""
+"""The HTTP service's responses: endpoints, errors, headers and metrics, and the load generator's checks of them."""
 
 import time
 import uuid
+from dataclasses import replace
 from pathlib import Path
 
 import httpx
 import pytest
 from fixtures.http_service import metric
-from fixtures.loads import DATA
+from fixtures.loads import DATA, load_on
 
 from labkit.clusters.cluster import Cluster
 from labkit.loadgen import dataset
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.service import RunningService
+from labkit.loadgen.workloads.get_user import GetUserWorkload
+from labkit.loadgen.workloads.search_users import SearchUsersWorkload
 from labkit.metrics import Sampler, ServicePoolProbe
+from labkit.results.parquet import RunTables
 from labkit.results.store import RunStore
 
 USER_ID = uuid.UUID(bytes=dataset.generate_ids(DATA)[:16])
@@ -158,3 +163,25 @@ def test_service_probe_samples_pool_metrics_from_the_current_url(
     failures = run.events().query("kind == 'probe_failed'")
     assert [(event.node, event.probe) for event in failures.itertuples()] == [("service", "pools")]
     assert "127.0.0.1:1" in failures.reason.iloc[0]
+
+
+def test_two_generator_processes_get_correct_responses_and_consistent_timings(
+    service: RunningService, tmp_path: Path
+) -> None:
+    spec = load_on(service.url, GetUserWorkload(DATA), tmp_path, users=8, checked_share=1)
+    search = replace(
+        spec,
+        workload=SearchUsersWorkload(DATA, hit_ratio=0.5),
+        part=tmp_path / "ops" / "searches.parquet",
+        extra_table_file=None,
+    )
+    with GeneratorPool(processes=2) as generators:
+        users = generators.run_sharded_load(spec)
+        searches = generators.run_sharded_load(search)
+    assert [shard.problems for shard in (*users, *searches)] == [{}] * 4
+    timings = RunTables(tmp_path).read_table("timings")
+    assert len(timings) == sum(shard.requests for shard in users) >= 8
+    parts = timings[["wait_ns", "way_in_ns", "handler_ns", "pool_ns", "query_ns", "way_out_ns"]]
+    assert (parts >= 0).all(axis=None)
+    assert (parts.sum(axis=1) == timings["latency_ns"]).all()
+    assert timings["query_ns"].median() > 10_000  # the round trip to PostgreSQL

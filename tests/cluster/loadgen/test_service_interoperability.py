@@ -10,7 +10,6 @@ from pathlib import Path
 import httpx
 import hypothesis
 import pytest
-import schemathesis
 from fixtures.http_service import metric
 from fixtures.optional_programs import needs
 
@@ -21,13 +20,11 @@ from labkit.loadgen.service import RunningService
 DEADLINE_S = 20.0
 
 
-@pytest.fixture(scope="module")
-def document(service: RunningService) -> schemathesis.BaseSchema:
-    return schemathesis.openapi.from_url(f"{service.url}/openapi.json")
-
-
-def test_responses_conform_to_the_openapi_document(document: schemathesis.BaseSchema) -> None:
+def test_responses_conform_to_the_openapi_document(service: RunningService) -> None:
     """schemathesis's `from_fixture` would be shorter, but it sets a private attribute that pytest 9.2 lacks."""
+    import schemathesis  # slow to import, and every worker imports this file
+
+    document = schemathesis.openapi.from_url(f"{service.url}/openapi.json")
     operations = [result.ok() for result in document.get_all_operations()]
     assert "/user/search" in [operation.path for operation in operations]
     for operation in operations:
