@@ -1,12 +1,14 @@
-"""What a student sees after each step of lessons 11 and 13, on real servers."""
+"""What a student sees after each step of lessons 00, 11 and 13, on real servers."""
 
 import pytest
 from fixtures.demos import press_button
 
 import labkit
 from labkit.analysis.animation import Frame
+from labkit.course import outline
 from labkit.course.demos.promotion_crash import PromotionCrashDemo
 from labkit.course.lessons.failover import LESSON
+from labkit.course.runtime import headless
 from labkit.experiments.failover.drill import FailoverDrill
 
 pytestmark = pytest.mark.long
@@ -21,7 +23,15 @@ def after(drill: FailoverDrill, *verbs: str) -> Frame:
     return look.frame
 
 
-@pytest.mark.usefixtures("provider")
+@pytest.mark.usefixtures("provider", "small_clusters")
+def test_first_lesson_runs_a_failover_that_loses_no_row(tmp_path) -> None:
+    small = {"cluster": "first-lesson", "before_s": 0.3, "after_s": 0.2, "writers": 2, "think_s": 0.02}
+    run = headless.execute_lesson(outline.list_lesson_notebooks()[0], small, tmp_path / "executed.ipynb").run
+    assert (run.status, run.parameters["cluster"]) == ("complete", "first-lesson")
+    assert [block.counts.lost for block in run.blocks] == [0]
+
+
+@pytest.mark.usefixtures("provider", "small_clusters")
 def test_animation_frame_after_each_drill_step_agrees_with_the_audit() -> None:
     small = {"cluster": "looked-at", "writers": 4, "before_s": 0.1, "behind_s": 1, "after_s": 0.1, "rejoin": False}
     with FailoverDrill(labkit.Failover.build({**LESSON.interactive_defaults, **small})) as drill:
