@@ -77,6 +77,7 @@ OWN_USER = os.geteuid()
 USERS = (OWN_USER,) if OWN_USER else (0, ORDINARY)
 
 pytestmark = [
+    pytest.mark.before_release,
     pytest.mark.long,
     pytest.mark.timeout(600),
     pytest.mark.skipif(PYTHON is None, reason=f"needs a {VERSION} that every user may run"),
@@ -183,7 +184,6 @@ def statuses(home: Path) -> list[str]:
     return [store.open(path).status for path in store.paths()]
 
 
-@pytest.mark.before_release
 def test_every_lesson_renders_its_figures_with_only_the_wheel_installed(
     hosted: Path, homes: dict[int, Path], tmp_path: Path
 ) -> None:

@@ -172,6 +172,7 @@ def test_student_guesses_are_checked_against_the_run_even_if_entered_afterwards(
     assert start_lesson(jupyter, cell()).guess().children[2].children[0].value == "2"
 
 
+@pytest.mark.before_release
 def test_inconclusive_run_is_explained_and_shown_beside_the_sample_run(jupyter: Jupyter, person: list[Any]) -> None:
     lesson = start_lesson(jupyter, cell() + f"run_id = '{UNCLEAR}'")
     run = lesson.run()
@@ -184,6 +185,7 @@ def test_inconclusive_run_is_explained_and_shown_beside_the_sample_run(jupyter: 
     assert sum("image/png" in each.data for each in lesson.picture(labkit.open_run(CLEAR)).to_cell_outputs()) == 2
 
 
+@pytest.mark.before_release
 def test_collapsed_lesson_section_is_computed_only_when_it_is_opened(jupyter: Jupyter, person: list[Any]) -> None:
     lesson = start_lesson(jupyter, cell(outline.LESSONS[2]) + "run_id = 'latest'", number="02")
     jupyter("run = labkit.open_run('33c641')")

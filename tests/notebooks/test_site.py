@@ -235,6 +235,7 @@ def test_sample_report_shows_its_summary_and_legible_figures(site: Path) -> None
             assert smallest_px(figure, 400) >= 9
 
 
+@pytest.mark.before_release
 @needs("chromium")
 def test_gallery_filters_runs_and_preselects_the_machine_of_the_user(site: Path, browser: Browser) -> None:
     browser.open(site / "runs.html", 1200)
@@ -271,6 +272,7 @@ def test_hovering_over_a_bar_shows_its_value(recorded_run: Run, browser: Browser
         assert browser.evaluate("document.documentElement.scrollWidth") == width
 
 
+@pytest.mark.before_release
 @needs("chromium")
 def test_gallery_compares_two_runs_and_plots_the_distribution_of_all(site: Path, browser: Browser) -> None:
     browser.open(site / "runs.html", 1200)

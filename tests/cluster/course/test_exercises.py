@@ -63,6 +63,7 @@ def alter_system(node: Node, **settings: str) -> None:
     psql(node, "SELECT pg_reload_conf()")
 
 
+@pytest.mark.before_release
 def test_stale_replica_exercise_requires_the_node_name_and_its_missing_row_count(servers: Cluster) -> None:
     EXERCISES["find-the-stale-replica"].set_up_cluster(servers)
     rows = {node.name: psql(node, "SELECT count(*) FROM exercise") for node in servers.nodes}
@@ -78,6 +79,7 @@ def test_stale_replica_exercise_requires_the_node_name_and_its_missing_row_count
     psql(stale, "SELECT pg_wal_replay_resume()")
 
 
+@pytest.mark.before_release
 def test_replica_recovery_exercise_requires_a_permanent_replication_slot(servers: Cluster) -> None:
     EXERCISES["bring-a-replica-back"].set_up_cluster(servers)
     primary = servers.primary()
@@ -93,6 +95,7 @@ def test_replica_recovery_exercise_requires_a_permanent_replication_slot(servers
     assert run_checks("bring-a-replica-back") == [True, True]
 
 
+@pytest.mark.before_release
 def test_exercise_on_surviving_a_replica_failure_requires_quorum_commit(servers: Cluster) -> None:
     EXERCISES["survive-a-replica"].set_up_cluster(servers)
     assert run_checks("survive-a-replica") == [True, False]
@@ -106,6 +109,7 @@ def test_exercise_on_surviving_a_replica_failure_requires_quorum_commit(servers:
     alter_system(servers.primary(), synchronous_standby_names="''")
 
 
+@pytest.mark.before_release
 def test_exercise_on_commit_visibility_requires_remote_apply_on_both_replicas(servers: Cluster) -> None:
     EXERCISES["be-seen-by-all"].set_up_cluster(servers)
     for replica in servers.replicas():
@@ -119,6 +123,7 @@ def test_exercise_on_commit_visibility_requires_remote_apply_on_both_replicas(se
     alter_system(servers.primary(), synchronous_commit="on", synchronous_standby_names="''")
 
 
+@pytest.mark.before_release
 def test_paused_replica_exercise_requires_load_balance_hosts_and_connect_timeout(servers: Cluster) -> None:
     EXERCISES["survive-a-pause"].set_up_cluster(servers)
     ports = ",".join(str(node.port) for node in servers.replicas())
@@ -132,6 +137,7 @@ def test_paused_replica_exercise_requires_load_balance_hosts_and_connect_timeout
         assert "connection string" in refused.output
 
 
+@pytest.mark.before_release
 def test_exercises_on_finding_and_following_the_primary_accept_only_complete_solutions(night: Cluster) -> None:
     EXERCISES["find-the-primary"].set_up_cluster(night)
     (replica,), primary = night.replicas(), night.primary()
@@ -156,6 +162,7 @@ def test_exercises_on_finding_and_following_the_primary_accept_only_complete_sol
     ]  # relies on the current host order
 
 
+@pytest.mark.before_release
 def test_hanging_commits_exercise_requires_repointing_the_synchronous_replica(night: Cluster) -> None:
     EXERCISES["have-commits-end"].set_up_cluster(night)
     (replica,), primary = night.replicas(), night.primary()
@@ -169,6 +176,7 @@ def test_hanging_commits_exercise_requires_repointing_the_synchronous_replica(ni
     assert run_checks("have-commits-end", name=NIGHT) == [True, True]
 
 
+@pytest.mark.before_release
 def test_exercise_on_making_a_replica_promotable_requires_standby_signal(servers: Cluster) -> None:
     EXERCISES["make-it-promotable"].set_up_cluster(servers)
     assert run_checks("make-it-promotable") == [True, False]

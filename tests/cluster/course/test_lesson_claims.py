@@ -12,6 +12,7 @@ from labkit.clusters import fault_injection, sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.waiting import wait_until
 
+pytestmark = pytest.mark.before_release
 WAITING = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
 

@@ -55,6 +55,7 @@ def test_users_beyond_the_pool_size_queue_and_an_idle_demo_stops() -> None:
     assert set(paths.clusters_folder().glob("*")) <= before
 
 
+@pytest.mark.before_release
 def test_round_robin_fails_more_reads_than_health_checks_after_a_replica_dies() -> None:
     demo = ReplicaFailureDemo()
     with demo.run_servers_and_load():
@@ -67,6 +68,7 @@ def test_round_robin_fails_more_reads_than_health_checks_after_a_replica_dies() 
         assert [button.label for button in demo.current_view().buttons] == ["Start pg3 again"]
 
 
+@pytest.mark.before_release
 def test_explain_shows_the_same_scan_on_both_servers_and_writes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     def explain_briefly(*arguments, **named):
         """Shorten the repetitions, which only measure the duration."""

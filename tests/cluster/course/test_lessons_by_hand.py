@@ -52,6 +52,7 @@ def test_animation_frame_after_each_drill_step_agrees_with_the_audit() -> None:
     assert steps_ms < drill.run.blocks[0].rto_ms - 1000, "the time between the steps is left out"
 
 
+@pytest.mark.before_release
 def test_promotion_crash_demo_crashes_the_replica_shows_its_log_and_recovers() -> None:
     scene = PromotionCrashDemo()
     with scene.run_servers_and_load():

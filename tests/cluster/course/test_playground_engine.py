@@ -71,6 +71,7 @@ def test_promotion_loses_as_many_rows_as_the_promote_button_predicted(stage: Pla
     make_whole(stage)
 
 
+@pytest.mark.before_release
 def test_following_the_hints_completes_the_playground_tasks_and_every_lost_row_is_reported(
     stage: PlaygroundEngine,
 ) -> None:
@@ -92,6 +93,7 @@ def test_following_the_hints_completes_the_playground_tasks_and_every_lost_row_i
     make_whole(stage)
 
 
+@pytest.mark.before_release
 def test_synchronous_mode_acknowledges_no_commit_without_a_replica(stage: PlaygroundEngine) -> None:
     old, (ahead, behind) = stage.cluster_state.primary.name, (each.name for each in stage.cluster_state.replicas)
 
@@ -122,11 +124,13 @@ def test_synchronous_mode_acknowledges_no_commit_without_a_replica(stage: Playgr
     make_whole(stage)
 
 
+@pytest.mark.before_release
 def test_cluster_recovers_after_random_actions(stage: PlaygroundEngine) -> None:
     click(stage, "distance", "room")
     walk(stage, seed=3, steps=6)
 
 
+@pytest.mark.before_release
 def test_orders_table_stays_bounded_while_a_replica_is_partitioned(
     stage: PlaygroundEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,12 +46,14 @@ def test_manual_promotion_exercise_can_be_solved_in_the_notebook_widget(card: Ex
     assert set(paths.clusters_folder().glob("*tmp-of-*")) == before
 
 
+@pytest.mark.before_release
 def test_psql_console_leaves_no_process_if_it_is_interrupted_while_starting(cluster):
     primary = cluster.primary()
     with interrupt_process_start("--dbname"):
         psql_console.run_psql(primary, r"SELECT 1 \watch 1")
 
 
+@pytest.mark.before_release
 def test_psql_console_limits_run_time_and_output(cluster: Cluster) -> None:
     primary = cluster.primary()
     assert "Cancelled after 0.5 s" in psql_console.run_psql(primary, "SELECT pg_sleep(60)", patience_s=0.5)

@@ -182,6 +182,7 @@ for _ in range(2000):  # signal.pause() would miss a signal that comes just befo
 """
 
 
+@pytest.mark.before_release
 @pytest.mark.usefixtures("provider")
 def test_sigterm_during_a_drill_fails_the_run_and_stops_the_servers(
     lab_data: Path, prepared_small: ClusterTemplate

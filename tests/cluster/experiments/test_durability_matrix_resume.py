@@ -67,6 +67,7 @@ def test_interrupted_durability_matrix_resumes_after_the_last_finished_trial(
         failover.durability_matrix(DurabilityMatrix.build({"resume": run.id}))
 
 
+@pytest.mark.before_release
 def test_running_durability_matrix_blocks_the_resume_run_and_down_commands(
     provider: EmbeddedProvider, monkeypatch: pytest.MonkeyPatch
 ) -> None:

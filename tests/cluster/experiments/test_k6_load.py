@@ -29,7 +29,7 @@ from labkit.loadgen.workloads.search_users import SearchUsersWorkload
 from labkit.results.schema import BlockSchedulePosition
 from labkit.results.store import RunStore
 
-pytestmark = needs("k6")
+pytestmark = [pytest.mark.before_release, needs("k6")]
 
 
 @pytest.fixture(scope="module")

@@ -88,6 +88,7 @@ def test_repmgr_with_fencing_stops_a_partitioned_primary(provider: EmbeddedProvi
         provider.down("fenced", purge=True)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("setting", "value", "sign"),
     [

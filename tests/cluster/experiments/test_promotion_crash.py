@@ -3,7 +3,7 @@
 import os
 
 import pytest
-from fixtures.each_provider import docker_before_release
+from fixtures.optional_programs import needs
 
 from labkit.clusters.providers import get_provider
 from labkit.clusters.providers.interface import Provider
@@ -11,14 +11,13 @@ from labkit.experiments.promotion_crash import findings as crash
 from labkit.experiments.promotion_crash.parameters import CAUSES, PromotionCrash
 from labkit.experiments.promotion_crash.runner import promotion_crash
 
-pytestmark = docker_before_release
-
 CRASHES = {
     "deleted": "No such file or directory",
     "mounted": "Device or resource busy",
     "immutable": "Operation not permitted",
     "sticky": "Operation not permitted",
 }
+OTHER_CAUSES = tuple(cause for cause in CAUSES if cause != "deleted")
 ORIGINAL = [
     "WARNING:  terminating connection because of crash of another server process",
     "server closed the connection unexpectedly",
@@ -27,9 +26,19 @@ ORIGINAL = [
 
 
 @pytest.mark.timeout(240)
-def test_each_promotion_crash_cause_is_predicted_reproduced_and_repaired(each_provider: Provider) -> None:
+@pytest.mark.parametrize(
+    ("each_provider", "causes"),
+    [
+        pytest.param("embedded", ("deleted",), id="embedded-deleted"),
+        pytest.param("embedded", OTHER_CAUSES, id="embedded-others", marks=pytest.mark.before_release),
+        pytest.param("docker", ("mounted",), id="docker", marks=[needs("docker"), pytest.mark.before_release]),
+    ],
+    indirect=["each_provider"],
+)
+def test_each_promotion_crash_cause_is_predicted_reproduced_and_repaired(
+    each_provider: Provider, causes: tuple[str, ...]
+) -> None:
     """Embedded servers try every cause. Containers try only the bind mount, made live and repaired afterwards."""
-    causes = CAUSES if each_provider.name == "embedded" else ("mounted",)
     asked = {"provider": each_provider.name, "cluster": "crash-test", "causes": ",".join(causes)}
     run = promotion_crash(PromotionCrash.build(asked))
     blocks = {block.cause: block for block in run.blocks}

@@ -143,6 +143,7 @@ def test_remote_apply_commits_stall_while_a_replica_lags(behind: Run) -> None:
     assert pause[ended > disturbance.from_ns].max() > 300_000_000  # the time in which the replica receives nothing
 
 
+@pytest.mark.before_release
 def test_lsn_token_prevents_anomalies_in_replay_pause_replica_crash_and_failover(servers: Cluster) -> None:
     del servers
     kinds = ("replay-held", "replica-dies", "failover")
@@ -191,6 +192,7 @@ def test_policies_are_measured_with_user_scripts(servers: Cluster, tmp_path: Pat
     )  # one interrupted per block
 
 
+@pytest.mark.before_release
 def test_script_errors_are_reported_with_their_line_number(servers: Cluster, tmp_path: Path) -> None:
     (tmp_path / "none.sql").write_text("SELECT 1 WHERE :client_id = 0;\n-- expect rows=1\n")
     values = QUICK | {"scenarios": "steady", "policies": "primary-only", "workload": str(tmp_path / "none.sql")}

@@ -4,6 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import get_args
 
+import pytest
 from fixtures.clusters import paused, write_wal
 from fixtures.counted_loads import drive_until, running_load
 from fixtures.loads import DATA
@@ -32,6 +33,7 @@ def test_every_policy_and_libpq_spread_reads_over_all_replicas(load: LoadSpec, s
         assert (mine["outcome"] == "ok").all()
 
 
+@pytest.mark.before_release
 def test_hung_or_lagging_replica_gets_no_reads_until_it_recovers(
     load: LoadSpec, own_cluster: Cluster, tmp_path: Path
 ) -> None:

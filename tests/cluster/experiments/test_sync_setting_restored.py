@@ -27,6 +27,7 @@ def test_interrupted_experiment_restores_the_quorum(make_cluster, monkeypatch):
     assert [node.settings(NAMES) for node in cluster.nodes] == before
 
 
+@pytest.mark.before_release
 def test_setting_is_restored_although_a_replica_is_down(make_cluster):
     cluster = make_cluster(replicas=2)
     cluster.synchronous("ANY", 1)
@@ -37,6 +38,7 @@ def test_setting_is_restored_although_a_replica_is_down(make_cluster):
     assert cluster.primary().settings(NAMES) == before
 
 
+@pytest.mark.before_release
 def test_without_a_primary_the_notice_has_the_call_that_restores_it(make_cluster, capsys):
     cluster = make_cluster(replicas=1)
     cluster.synchronous("ANY", 1)

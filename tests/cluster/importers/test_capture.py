@@ -76,6 +76,7 @@ def test_capture_from_each_source_finds_the_query_mix_and_writes_scripts_that_re
     assert {file.stat().st_mode & 0o077 for file in [tmp_path / "counted", *(tmp_path / "counted").iterdir()]} == {0}
 
 
+@pytest.mark.before_release
 @pytest.mark.long
 @pytest.mark.parametrize("programs", [DEBIAN_15, Path("/opt/labkit-postgres-19.0/bin")], ids=["15", "19"])
 def test_capture_works_on_postgresql_15_and_19(programs: Path, tmp_path: Path) -> None:
@@ -86,6 +87,7 @@ def test_capture_works_on_postgresql_15_and_19(programs: Path, tmp_path: Path) -
         check_capture_and_replay(other, tmp_path)
 
 
+@pytest.mark.before_release
 @pytest.mark.needs("pgbouncer")
 def test_capture_works_through_pgbouncer(shop: Shop, tmp_path: Path) -> None:
     with shop.run_pgbouncer() as port:
@@ -128,6 +130,7 @@ def test_capture_sends_only_the_catalog_queries_that_dry_run_lists(shop: Shop, t
     assert all(re.fullmatch(r"pg_catalog\.\w+|public\.pg_stat_statements\w*|family", name) for name in read)
 
 
+@pytest.mark.before_release
 def test_capture_advises_grants_for_hidden_statements_and_tables(shop: Shop, tmp_path: Path) -> None:
     shop.sql("CREATE ROLE clerk LOGIN; GRANT SELECT ON customers TO clerk")
     shop.send_mix(1)
@@ -191,6 +194,7 @@ NEVER = [
 ]
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("from_log", [False, True], ids=["pg_stat_statements", "log"])
 def test_captured_statements_of_many_kinds_are_runnable_or_listed_as_skipped(
     shop: Shop, tmp_path: Path, from_log: bool
@@ -219,6 +223,7 @@ def test_captured_statements_of_many_kinds_are_runnable_or_listed_as_skipped(
         shop.sql("DROP DATABASE copied WITH (FORCE)")
 
 
+@pytest.mark.before_release
 def test_values_from_a_win1251_database_are_preserved(shop: Shop, tmp_path: Path) -> None:
     shop.sql("CREATE DATABASE old ENCODING 'WIN1251' TEMPLATE template0")
     shop.sql("CREATE TABLE towns AS SELECT 'Київ' AS name FROM generate_series(1, 2); ANALYZE towns", "old")
@@ -236,6 +241,7 @@ def test_values_from_a_win1251_database_are_preserved(shop: Shop, tmp_path: Path
     assert "from the database postgres" in labkit("", *alone, "--encoding", "WIN1251").output
 
 
+@pytest.mark.before_release
 def test_captured_bind_parameters_stay_correlated_and_are_sampled_once_per_scan(shop: Shop, tmp_path: Path) -> None:
     sql = "SELECT id FROM customers WHERE email = %s AND id = %s AND town = %s"
     with shop.capture_logs(tmp_path) as logs, psycopg.connect(shop.uri("app"), autocommit=True) as connection:
@@ -251,6 +257,7 @@ def test_captured_bind_parameters_stay_correlated_and_are_sampled_once_per_scan(
     assert not any("example.org" in str(line) for line in plan)
 
 
+@pytest.mark.before_release
 def test_capture_with_the_seconds_option_counts_only_the_calls_within_that_window(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -95,7 +95,14 @@ def _format_pgbench(ends_s: list[float]) -> str:
 
 
 @pytest.mark.parametrize(
-    "format_log", [_format_jtl, _format_jtl_in_local_time, _format_xml, _format_k6_csv, _format_pgbench]
+    "format_log",
+    [
+        _format_jtl_in_local_time,
+        *(
+            pytest.param(other, marks=pytest.mark.before_release)
+            for other in (_format_jtl, _format_xml, _format_k6_csv, _format_pgbench)
+        ),
+    ],
 )
 def test_only_requests_within_the_recording_count(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, format_log: Callable[[list[float]], str]
@@ -122,6 +129,7 @@ def test_only_requests_within_the_recording_count(
     check_request_plots_match_table(run)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("text", [None, "no log\n", _format_jtl([1.7e9, 1.7e9 + 1])])
 def test_samples_are_kept_if_the_log_is_unusable(
     cluster: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture, text: str | None
@@ -153,6 +161,7 @@ def test_recording_without_a_log_has_operations_plots_and_a_report(make_cluster:
     assert json.loads(next(run.path.rglob("summary.json")).read_text())["valid"]
 
 
+@pytest.mark.before_release
 def test_an_error_in_the_block_keeps_the_requests(cluster: Cluster, tmp_path: Path) -> None:
     recording = labkit.record(cluster, log=tmp_path / "a.jtl")
 
@@ -174,6 +183,7 @@ def test_invalid_arguments_are_reported_together(cluster: Cluster) -> None:
     assert len(refusal.value.problems) == 2
 
 
+@pytest.mark.before_release
 def test_urls_with_ids_share_a_row(cluster: Cluster, tmp_path: Path) -> None:
     with labkit.record(cluster, log=tmp_path / "k6.csv") as recording:
         start_ms = time.time() * 1e3

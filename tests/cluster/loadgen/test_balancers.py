@@ -246,6 +246,7 @@ def test_attaching_through_a_connection_pooler_is_refused(
         AttachProvider().up(ClusterSpec("others", 0, makes_tables=False))
 
 
+@pytest.mark.before_release
 def test_killed_replica_gets_no_reads_until_it_restarts(
     fronted: Cluster, fronts: Mapping[str, RunningBalancer]
 ) -> None:
@@ -378,6 +379,7 @@ def start_and_kill_labkit(logs: Path, *balancers: str, kill_sidecars: bool = Fal
     return found
 
 
+@pytest.mark.before_release
 def test_balancers_of_a_killed_labkit_process_are_cleaned_up(fronted: Cluster, tmp_path: Path) -> None:
     """The sidecar stops its balancer. If the sidecar was killed too, the next start or `down` does."""
 

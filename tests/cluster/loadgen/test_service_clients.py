@@ -23,6 +23,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import LabkitError
 from labkit.loadgen.service import RunningService, run_service
 
+pytestmark = pytest.mark.before_release
 DEADLINE_S = 20.0
 CLIENTS = 40
 SEARCH = b"GET /user/search?first_name=%D0%90&last_name=%D0%9A&limit=1000 HTTP/1.1\r\nHost: x\r\n\r\n"

@@ -93,6 +93,7 @@ def test_replica_crash_and_restart_fail_no_request(
     assert states() == {node.name: "ready" for node in served.replicas()}
 
 
+@pytest.mark.before_release
 def test_hung_replica_is_excluded_before_its_queries_time_out(served: Cluster, replica: Node) -> None:
     spec = spec_for(served.replicas(), query_timeout_s=3 * DEADLINE_S)
     with run_service(spec) as service, connect(service) as client, readers(service) as statuses:
@@ -104,6 +105,7 @@ def test_hung_replica_is_excluded_before_its_queries_time_out(served: Cluster, r
     assert set(statuses) == {200}
 
 
+@pytest.mark.before_release
 def test_a_replica_that_is_behind_gets_no_reads_until_it_has_caught_up(served: Cluster, replica: Node) -> None:
     spec = spec_for(served.replicas(), max_lag_bytes=100_000)
     with run_service(spec) as service, connect(service) as client, readers(service) as statuses:
@@ -124,6 +126,7 @@ def test_a_replica_that_is_behind_gets_no_reads_until_it_has_caught_up(served: C
     assert set(statuses) == {200}
 
 
+@pytest.mark.before_release
 def test_service_returns_503_while_no_node_is_up_and_then_recovers(replica: Node) -> None:
     with run_service(spec_for([replica])) as service, connect(service) as client:
         replica.control.stop()
@@ -136,6 +139,7 @@ def test_service_returns_503_while_no_node_is_up_and_then_recovers(replica: Node
         wait_until(lambda: client.get(PATHS[0]).status_code == 200, DEADLINE_S, "a response")
 
 
+@pytest.mark.before_release
 def test_a_service_that_starts_without_a_replica_finds_it_later(served: Cluster, replica: Node) -> None:
     spec = spec_for(served.replicas())
     replica.control.stop()
@@ -147,6 +151,7 @@ def test_a_service_that_starts_without_a_replica_finds_it_later(served: Cluster,
         wait_until(lambda: states()[replica.name] == "ready", DEADLINE_S, "the service to find it")
 
 
+@pytest.mark.before_release
 def test_node_at_its_connection_limit_serves_over_existing_connections(served: Cluster) -> None:
     replica, role = served.replicas()[0], ROLE_NAMES["app"]
     with (
@@ -175,6 +180,7 @@ def test_node_at_its_connection_limit_serves_over_existing_connections(served: C
             on_primary.execute(f"ALTER ROLE {role} CONNECTION LIMIT -1")
 
 
+@pytest.mark.before_release
 def test_full_queue_rejects_new_requests_and_serves_queued_ones(served: Cluster) -> None:
     primary = served.primary()
     with (
@@ -195,6 +201,7 @@ def test_full_queue_rejects_new_requests_and_serves_queued_ones(served: Cluster)
     assert "queue" in refused.json()["message"]
 
 
+@pytest.mark.before_release
 def test_sigterm_drains_in_flight_requests_and_refuses_new_ones(served: Cluster) -> None:
     primary = served.primary()
     with run_service(spec_for([primary])) as service:
@@ -226,6 +233,7 @@ with run_service(ServiceSpec.from_json(sys.stdin.readline())) as service:
 """
 
 
+@pytest.mark.before_release
 def test_service_exits_when_its_parent_is_killed(served: Cluster) -> None:
     parent = subprocess.Popen([sys.executable, "-c", _PARENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert parent.stdin is not None

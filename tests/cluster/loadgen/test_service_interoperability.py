@@ -17,6 +17,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.loadgen.service import RunningService
 
+pytestmark = pytest.mark.before_release
 DEADLINE_S = 20.0
 
 

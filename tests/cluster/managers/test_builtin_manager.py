@@ -212,6 +212,7 @@ def test_up_reuses_a_running_managed_cluster_and_accepts_new_failover_timings(cl
     assert control.find_relays(folder_of(NAME)) is not None
 
 
+@pytest.mark.before_release
 def test_agent_faults_pause_or_kill_the_agent_but_not_its_server(
     cluster: ManagedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -240,6 +241,7 @@ def test_agent_faults_pause_or_kill_the_agent_but_not_its_server(
     agent.kill()
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("restart", ["start_dcs", "switchover"])
 def test_watcher_of_an_earlier_release_restarts_with_the_current_module(cluster, restart):
     file = cluster.watcher.launch_record_file
@@ -253,6 +255,7 @@ def test_watcher_of_an_earlier_release_restarts_with_the_current_module(cluster,
     assert "labkit.managers.builtin" in cluster.watcher.process().cmdline()
 
 
+@pytest.mark.before_release
 def test_node_whose_port_is_taken_moves_to_a_free_port(cluster: ManagedCluster) -> None:
     """The last test: `cluster` has the old port afterwards."""
     before, primary = rows(cluster), cluster.primary()

@@ -131,6 +131,7 @@ def test_consecutive_trials_through_a_pooler_attribute_each_row_to_its_server(
         assert secret.encode() not in kept
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("command", "error", "message"),
     [
@@ -165,6 +166,7 @@ def test_repair_command_runs_after_an_aborted_trial(
         assert table_ownership.is_created_by_labkit(connection, SCRATCH_TABLE) is None
 
 
+@pytest.mark.before_release
 def test_write_stall_that_ends_before_the_fault_command_exits_counts_as_an_outage(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -180,6 +182,7 @@ def test_write_stall_that_ends_before_the_fault_command_exits_counts_as_an_outag
     assert run.answer.doubts[0].tag == "no failover"
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("parameters", "by_itself"),
     [({}, None), ({"return_s": 1}, False), ({"return_s": 1, "trials": 2}, False)],

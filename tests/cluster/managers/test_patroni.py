@@ -192,6 +192,7 @@ def test_up_reuses_running_agents_and_rejects_a_different_topology(managed: Patr
         PatroniManager().up(ManagedClusterSpec(SPEC.name, stores=2))
 
 
+@pytest.mark.before_release
 @needs("haproxy")
 def test_switchover_promotes_the_requested_node_and_haproxy_follows(managed: PatroniCluster, tmp_path: Path) -> None:
     """HAProxy polls Patroni for the primary, and routes writes there."""
@@ -225,9 +226,9 @@ def test_synchronous_method_sets_the_patroni_mode_and_rejects_an_impossible_quor
     assert managed.synchronous("off") == dict.fromkeys(replicas, "async")
 
 
-@pytest.mark.before_release
 def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(managed: PatroniCluster) -> None:
     """Check the rule in candidates.py where it matters: the lagging replica sorts first by name."""
+    managed.synchronous("off")
     old, (behind, ahead) = managed.primary(), managed.replicas()
     (receiver,) = filter_by_command(psutil.Process(get_embedded_server(behind).pid()).children(), "walreceiver")
     receiver.send_signal(signal.SIGSTOP)
@@ -282,6 +283,7 @@ def test_no_replica_is_promoted_while_a_quorum_member_is_down(managed: PatroniCl
     managed.wait_healthy()
 
 
+@pytest.mark.before_release
 def test_acknowledged_rows_survive_a_killed_node(managed: PatroniCluster) -> None:
     """The leader lease must expire first, which takes 19 to 20 seconds."""
     managed.synchronous("ANY", 1, "on")
