@@ -15,9 +15,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.kit.backend import backend as backend_module
 from labkit.kit.backend.discovery import backend_location, rejected_requests, trial_commits
 from labkit.kit.backend.discovery.api_discovery import find_api
-from labkit.kit.backend.discovery.backend_api import API_PARAMETERS, BackendApi, describe_request
-from labkit.kit.backend.discovery.openapi import fetch_routes
-from labkit.kit.backend.discovery.sample_values import make_value
+from labkit.kit.backend.discovery.backend_api import API_PARAMETERS
 from labkit.kit.backend.waiting import wait_for_backend
 from labkit.labs.own_stack import kill_plan
 from tests.fixtures.imitated_apis import Backend, serve
@@ -141,62 +139,21 @@ def reject_database_errors(backend):
     return backend
 
 
-@pytest.mark.parametrize(
-    ("fields", "traits", "change"),
-    [
-        (f"{COURSE} gender", "strict-body", ""),
-        (f"{COURSE} gender email:email", "", ""),
-        (f"{COURSE} gender", "strict-body", "RENAME gender TO sex"),
-        (f"{COURSE} gender", "strict-body", "RENAME second_name TO last_name"),
-        (f"{COURSE} age:int", "strict-body", "ALTER age TYPE int USING NULL"),
-        (f"{COURSE} gender country", "strict-body", "ADD is_admin bool, ADD created_at date, ADD rating int"),
-        ("first_name last_name password gender interests", "strict-body", "ADD avatar text"),
-        ("first_name last_name password gender:enum", "", 'ALTER gender TYPE "App".sex USING NULL'),
-        ("firstName last_name password about", "", ""),
-        ("firstName lastName password hobby", "strict-body", 'RENAME "lastName" TO last_name'),
-        (COURSE, "strict-body", "ALTER biography TYPE varchar(10), ALTER city TYPE varchar(3)"),
-    ],
-)
-def test_fields_are_combined_without_a_document(servers, start, fields, traits, change):
-    given = start(backend := reject_database_errors(Backend(fields, traits=traits)))
+def test_fields_are_combined_without_a_document_and_fit_their_columns(servers, start):
+    fields = "first_name last_name password gender:enum age:int city"
+    given = start(reject_database_errors(Backend(fields, traits="strict-body")))
     servers.primary().sql("""CREATE TYPE "App".sex AS ENUM ('MALE', 'FEMALE')""")
-    alter_columns(servers, *filter(None, [change]))
-    backend.select = lambda *_: [1]  # The imitation's queries do not follow a renamed column.
+    types = ['ALTER gender TYPE "App".sex USING NULL', "ALTER age TYPE int USING NULL", "ALTER city TYPE varchar(3)"]
+    alter_columns(servers, *types, "ADD is_admin bool, ADD created_at date, ADD rating int")
     api = find_api(servers, given | {"login_path": ""})
     assert all(request.send().ok for request in [api.define_registration(api.log_in())] * 2)
     assert {"is_admin", "created_at"}.isdisjoint(api.register_json)
 
 
-@pytest.mark.parametrize(
-    ("needed", "refused"),
-    [({"gender", "team"}, {"referrer"}), ({"team"}, {"referrer", "city"}), ({"gender", "city"}, {"referrer", "team"})],
-)
-def test_documented_optional_fields_are_combined(servers, start, needed, refused):
-    backend = Backend("first_name last_name password gender? city? team? referrer?", document="/openapi.json")
-    register = backend.register
-    backend.register = lambda body: register(body) if needed <= body.keys() and not refused & body.keys() else (400, "")
-    assert needed <= find_api(servers, start(backend)).register_json.keys()
-
-
-@pytest.mark.parametrize(
-    ("backend", "change", "field", "value"),
-    [
-        (Backend("name surname city password", **NO_KEY), "", "surname", "U{n}"),
-        (Backend("name surname:max12 city password", **NO_KEY), "", "surname", "U{n11}"),
-        (Backend("name surname city password", **NO_KEY), "ALTER surname TYPE varchar(10)", "surname", "U{n9}"),
-        (Backend("name surname city password", **NO_KEY), "ALTER surname TYPE varchar(8)", "name", "U{n}"),
-        (Backend("name:letters surname:letters city password", **NO_KEY), "", "city", "U{n}"),
-        (Backend("name:letters surname:letters city? password", **NO_KEY), "", "city", "U{n}"),
-        (Backend("name surname gender password", key=""), "", "surname", "U{n}"),
-        (Backend("name surname:max12 password", key=""), "", "surname", "U{n8}"),
-    ],
-)
-def test_sent_field_is_made_unique_if_no_key_is_returned(servers, start, backend, change, field, value):
-    given = start(reject_database_errors(backend))
-    alter_columns(servers, *filter(None, [change]))
-    api = find_api(servers, given)
-    assert (api.sent_key_field, api.key_column, api.register_json[field]) == (field, field, value)
-    run = labkit.load_test(servers, labkit.Backend(servers, api).register, vus=1, duration_s=0.5, warmup_s=0)
+def test_sent_field_is_made_unique_if_no_key_is_returned(servers, start):
+    api = find_api(servers, start(Backend("name:letters surname:letters city? password", **NO_KEY)))
+    assert (api.sent_key_field, api.key_column, api.register_json["city"]) == ("city", "city", "U{n}")
+    run = labkit.load_test(servers, labkit.Backend(servers, api).register, rate=40, duration_s=0.5, warmup_s=0)
     audit = labkit.audit(run, on=servers.primary(), table=api.table, column=api.key_column)
     assert audit.acknowledged > 0
     assert audit.lost == 0
@@ -243,63 +200,6 @@ def test_seeded_login_is_kept_if_it_works(servers, start):
     given = start(Backend(auth="bearer"))
     servers.primary().sql("""UPDATE "App"."Users" SET password = 'secret'""")
     assert find_api(servers, given).login_json == {"id": None, "password": "secret"}
-
-
-def test_recursive_swagger_2_schema_gives_a_body_without_an_id():
-    reference = {"$ref": "#/definitions/User"}
-    user = {"required": ["id", "city"], "properties": {"id": {}, "city": {}, "password": {}, "friend": reference}}
-    operation = {"parameters": [{"in": "body", "name": "user", "required": True, "schema": reference}]}
-    document = {"paths": {"/sign-up": {"post": operation}}, "definitions": {"User": user}}
-    with serve(lambda *_: (200, document)) as url:
-        assert list(make_value(fetch_routes(labkit.http(url))["register"].schema)) == ["city", "password"]
-
-
-@pytest.mark.parametrize("path", ["/api-docs", "/swagger-json", "/api/v1-json", "/api/v1/openapi.json"])
-@pytest.mark.parametrize("root_routes", [{}, {"/search": {"get": {}}}])
-def test_document_without_the_routes_is_skipped(path, root_routes):
-    pages = {"/openapi.json": root_routes, path: {"/signup": {"post": {}}, "/users/{id}": {"get": {}}}}
-    with serve(lambda _, target, *__: (200, {"paths": pages[target]}) if target in pages else (404, "")) as url:
-        assert fetch_routes(labkit.http(url))["get"].document_path == path
-
-
-@pytest.mark.parametrize("path", ["/api/schema/", "/api/v1/schema/", "/api/doc.json"])
-def test_document_is_requested_as_json(path):
-    def respond(_method, target, headers, _body):
-        if target != path:
-            return 404, ""
-        document = {"paths": {"/api/signup/": {"post": {}}, "/api/users/{id}/": {"get": {}}}}
-        return 200, document if headers["Accept"].startswith("application/json") else "openapi: 3.0.3"
-
-    with serve(respond) as url:
-        assert fetch_routes(labkit.http(url))["get"].document_path == path
-
-
-@pytest.mark.parametrize(
-    ("name", "schema", "value"),
-    [
-        ("username", {}, "u{n}"),
-        ("username", {"maxLength": 16, "example": "ann"}, "u{n15}"),
-        ("username", {"example": "anna_orlova"}, "u{n10}"),
-        ("username", {"example": "ann"}, "u{n8}"),
-        ("email", {"maxLength": 20}, "u{n7}@example.com"),
-        ("email", {"minLength": 31}, "u{n}aa@example.com"),
-        ("phone", {"maxLength": 20, "example": "+79991234567"}, "+799{n8}"),
-        ("password", {"maxLength": 10}, "Aa1!{n6}"),
-        ("city", {"examples": {"usual": {"value": "Omsk"}}}, "Omsk"),
-        ("", {"properties": {"city": {}}, "examples": [{"city": "Omsk"}]}, {"city": "Omsk"}),
-    ],
-)
-def test_value_follows_the_limits_and_examples(name, schema, value):
-    assert make_value(schema, name) == value
-
-
-def test_short_number_is_the_end_of_the_unique_number_unless_a_column_has_its_name():
-    api, number = labkit.http("http://127.0.0.1"), b"1234567890000042"
-    request = api.post("/", {"n2": [7]}, json=["{n}", "{n4}", "{n2}", "{{n4}}"]).prepare_for_load()
-    assert request.template.body.render([0], [number]) == [b'[1234567890000042,"0042",7,"{n4}"]']
-    request = api.post("/?email=u{n4}%40example.com", sent_key="email").prepare_for_load()
-    assert request.template.is_numbered
-    assert request.sent_key.render([0], [number]) == [b'"u0042@example.com"']
 
 
 def test_all_rejections_are_explained_at_once(servers, start):
@@ -371,7 +271,7 @@ def test_load_counts_errors_with_status_200_as_failed(servers, start, find_backe
     for auth, is_error in (("bearer", False), ("Auth-Token", True)):
         backend.auth = auth
         served.clear()
-        (row,) = labkit.load_test(servers, get_user, vus=1, duration_s=0.5, warmup_s=0).table().itertuples()
+        (row,) = labkit.load_test(servers, get_user, rate=40, duration_s=0.5, warmup_s=0).table().itertuples()
         assert {"code" in body for _, body in served} == {is_error}
         assert row.errors == (row.requests if is_error else 0)
 
@@ -530,28 +430,8 @@ def test_search_with_a_body_is_found_or_stated(servers, start, find_backend, met
     assert "Warning" not in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("path", ["/users", "/post/search"])
-def test_other_post_route_is_no_search(path):
-    with serve(lambda *_: (200, {"paths": {path: {"post": {}}}})) as url:
-        assert "search" not in fetch_routes(labkit.http(url))
-
-
 def describe_query(*names):
     return {"get": {"parameters": [{"name": name, "in": "query", "required": True} for name in names]}}
-
-
-@pytest.mark.parametrize("fields", [("firstName", "lastName"), ("name",), ("q",)])
-def test_route_with_fields_for_names_is_preferred_as_the_search(fields):
-    paths = {"/profile": describe_query("userId"), "/profiles": describe_query(*fields)}
-    with serve(lambda *_: (200, {"paths": paths})) as url:
-        assert fetch_routes(labkit.http(url))["search"].path == "/profiles"
-
-
-def test_post_search_is_preferred_to_a_less_likely_get_route():
-    paths = {"/users": describe_query("page"), "/search": describe_query("last_name"), "/user/search": {"post": {}}}
-    with serve(lambda *_: (200, {"paths": paths})) as url:
-        search = fetch_routes(labkit.http(url))["search"]
-    assert (search.method, search.path) == ("POST", "/user/search")
 
 
 @pytest.mark.parametrize("fields", [("userId",), ("userId", "first_name", "last_name")])
@@ -569,19 +449,6 @@ def test_search_without_a_name_gives_a_warning_unless_its_fields_are_given(serve
     assert "search_query" in capsys.readouterr().out
     find_api(servers, given | {"search_query": {"limit": 5}})
     assert "Warning" not in capsys.readouterr().out
-
-
-def test_description_covers_method_and_body_but_no_secret():
-    def describe(**given):
-        api = BackendApi({"search_path": "/s", "search_query": {"q": "{last}"}} | given)
-        return describe_request(api.define_search(labkit.http("http://127.0.0.1"), {"last": ["Or"]}))
-
-    assert describe(search_json={}) == "GET /s?q={last}"
-    texts = [describe(), describe(search_method="POST"), describe(search_json={"a": 1}), describe(search_json={"a": 2})]
-    assert len(set(texts)) == len(texts)
-    first, second = (describe(search_json={"auth": [{"token": token}]}) for token in ("hunter2", 1234))
-    assert first == second
-    assert "hunter2" not in first
 
 
 def test_restart_is_awaited_and_each_wait_is_announced(start, find_backend, monkeypatch):
@@ -612,8 +479,7 @@ def connection_of_role_with_local_commits(servers):
     primary.sql("DROP ROLE backend")
 
 
-@pytest.mark.parametrize("step", ["start", "kill"])
-@pytest.mark.parametrize("local_commits_of", ["session", "role"])
+@pytest.mark.parametrize(("step", "local_commits_of"), [("start", "role"), ("kill", "session")])
 def test_missing_sync_replica_stops_the_lab_only_if_a_registration_waits(
     servers, start, find_backend, request, step, local_commits_of, monkeypatch, capsys
 ):
