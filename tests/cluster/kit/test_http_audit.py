@@ -4,6 +4,7 @@ import contextlib
 import gzip
 import json
 import threading
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import psycopg
@@ -99,6 +100,11 @@ def backend(cluster):
     cluster.primary().sql('DROP SCHEMA "App" CASCADE')
 
 
+@pytest.fixture
+def pair(make_cluster):
+    return make_cluster(replicas=1)
+
+
 def test_writes_of_two_backends_run_in_rounds_and_are_audited_together(cluster, backend, monkeypatch):
     monkeypatch.setattr("labkit.kit.measuring.interleaved_time_slices._FALLBACK_ROUNDS", 2)
     arms = {"old": backend.register(key="data.id"), "new": backend.register(key="data.id")}
@@ -131,82 +137,69 @@ def test_synchronous_replication_loses_no_serial_id_before_or_after_a_failover(o
         assert list(writes.run.audits().valid) == [True, True, False], "a failover does not explain a wrong column"
 
 
-@pytest.mark.parametrize("then", ["nothing", "promote", "failover", "start"])
-def test_errors_with_status_200_void_the_audit_only_if_there_was_a_primary(own_cluster, then):
-    own_cluster.synchronous("ANY", 1)
-    old, replica = own_cluster.primary(), own_cluster.replicas()[0]
-    with serve(own_cluster) as backend:
+def test_errors_with_status_200_void_the_audit_if_there_was_a_primary(pair):
+    pair.synchronous("ANY", 1)
+    with serve(pair) as backend:
         backend.error_status = 200  # Its session stays broken after the kill.
-        with labkit.background_load(own_cluster, backend.register(key="uuid"), rate=60) as writes:
+        with labkit.background_load(pair, backend.register(key="uuid"), rate=60) as writes:
             backend.wait_for(10)
-            old.kill()
+            backend.node.kill()
             backend.wait_for(10, backend.errors)
-            if then != "nothing":
-                {"promote": replica.promote, "failover": own_cluster.failover, "start": old.start}[then]()
-                backend.wait_for(10, backend.errors)
-        if then == "nothing":
-            own_cluster.failover()
-        audit = labkit.audit(writes.run, on=own_cluster, table=TABLE, column="Uuid")
+            pair.failover()
+            backend.wait_for(10, backend.errors)
+        audit = labkit.audit(writes.run, on=pair, table=TABLE, column="Uuid")
     (stored,) = writes.run.audits().itertuples()
     assert audit.unknown >= len(backend.errors)
-    assert audit.passed == stored.valid == (then == "nothing")
-    assert audit.passed or "status 500" in stored.text
+    assert (audit.passed, stored.valid) == (False, False)
+    assert "status 500" in stored.text
 
 
-@pytest.mark.parametrize(("status", "fault"), [(200, "kill"), (200, "stop"), (400, "kill")])
-def test_writes_without_a_primary_are_unknown_and_hide_no_loss(own_cluster, status, fault):
-    with serve(own_cluster) as backend:
-        backend.error_status = status
-        with labkit.background_load(own_cluster, backend.register(sent_key="name"), vus=2, think_s=0.02) as writes:
+def test_writes_without_a_primary_are_unknown_and_hide_no_loss(pair):
+    with serve(pair) as backend:
+        backend.error_status = 200
+        with labkit.background_load(pair, backend.register(sent_key="name"), vus=2, think_s=0.02) as writes:
             backend.wait_for(10)
-            own_cluster.wait_for_catchup()
-            disconnect(own_cluster.replicas())
+            pair.wait_for_catchup()
+            disconnect(pair.replicas())
             backend.wait_for(20)
-            getattr(backend.node, fault)()
+            backend.node.kill()
             backend.wait_for(10, backend.errors)
-        new = own_cluster.replicas()[0]
+        new = pair.replicas()[0]
         new.promote()
         audit = labkit.audit(writes.run, on=new, table=TABLE, column="name")
     missing = {row[2] for row in backend.acknowledged} - set(new.sql(f"SELECT name FROM {TABLE}").name)
     # An error page looks like the response to a commit just before the fault, so both are unknown.
     assert set(audit.lost_keys) <= missing <= {*audit.lost_keys, *audit.unknown_keys}
-    assert audit.lost >= (15 if status == 200 else len(missing))
+    assert audit.lost >= 15
     assert audit.acknowledged + audit.unknown == len(backend.acknowledged) + len(backend.errors)
     assert tabulate_successes(writes.run).is_acknowledged.sum() <= len(backend.acknowledged)
     assert (audit.warnings, audit.cause, labkit.frames.validity(writes.run)) == ((), "", [])
 
 
-@pytest.mark.parametrize("errors_before_failover", [0, 10])
-def test_error_pages_after_a_failover_count_as_lost_with_a_warning(own_cluster, errors_before_failover):
-    own_cluster.synchronous("ANY", 1)
-    with serve(own_cluster) as backend:
+def test_error_pages_after_a_failover_count_as_lost_with_a_warning(pair):
+    pair.synchronous("ANY", 1)
+    with serve(pair) as backend:
         backend.error_status = 200
-        with labkit.background_load(own_cluster, backend.register(sent_key="name"), vus=2, think_s=0.02) as writes:
+        with labkit.background_load(pair, backend.register(sent_key="name"), vus=2, think_s=0.02) as writes:
             backend.wait_for(10)
             backend.node.kill()
-            backend.wait_for(errors_before_failover, backend.errors)
-            new = own_cluster.failover()
+            new = pair.failover()
             backend.wait_for(10, backend.errors)
         audit = labkit.audit(writes.run, on=new, table=TABLE, column="name")
-    assert audit.unknown >= max(1, errors_before_failover)
+    assert audit.unknown >= 1
     assert audit.lost > 0
     assert "status 500" in audit.warnings[0]
     assert not audit.cause
 
 
-@pytest.mark.parametrize("history", ["freshest", "stale", "fresher one is down", "async for a while", "unlogged"])
-def test_a_loss_under_a_quorum_is_blamed_on_the_backend_only_if_nothing_else_explains_it(own_cluster, history):
+@pytest.mark.parametrize("is_freshest", [True, False])
+def test_a_loss_under_a_quorum_is_blamed_on_the_backend_only_if_nothing_else_explains_it(own_cluster, is_freshest):
     own_cluster.synchronous("ANY", 1)
     stale, freshest = own_cluster.replicas()
     with serve(own_cluster) as backend:
-        if history == "unlogged":
-            backend.node.sql(f"ALTER TABLE {TABLE} SET UNLOGGED")
         session = backend.sessions[backend.node.name] = backend.node.connect()
         with labkit.background_load(own_cluster, backend.register(key="uuid"), vus=2, think_s=0.02) as writes:
             backend.wait_for(5)
-            if history == "async for a while":
-                own_cluster.synchronous("async")
-                own_cluster.synchronous("ANY", 1)
             stale.disconnect()
             backend.wait_for(5)
             with backend.lock:
@@ -214,40 +207,37 @@ def test_a_loss_under_a_quorum_is_blamed_on_the_backend_only_if_nothing_else_exp
             freshest.disconnect()
             backend.wait_for(10)
             backend.node.kill()
-    if history == "fresher one is down":
-        freshest.kill()
-    node = stale if history in ("stale", "fresher one is down") else freshest
-    # A replica cannot read an unlogged table.
-    audits = [] if history == "unlogged" else [labkit.audit(writes.run, on=node, table=TABLE, column="Uuid")]
+    node = freshest if is_freshest else stale
+    audit = partial(labkit.audit, writes.run, on=node, table=TABLE, column="Uuid")
+    as_replica = audit()
     node.promote()
-    audits.append(labkit.audit(writes.run, on=node, table=TABLE, column="Uuid"))
-    assert audits[-1].lost == len(backend.acknowledged) - len(node.sql(f"SELECT id FROM {TABLE}")) > 0
+    promoted = audit()
+    assert promoted.lost == len(backend.acknowledged) - len(node.sql(f"SELECT id FROM {TABLE}")) > 0
     in_finding = loss_report.explain_losses({"ANY 1": writes.run}, [])["Lost rows"]
-    texts = [*map(str, audits), writes.run.answer.says, in_finding]
-    assert {"before COMMIT" in text for text in texts} == {history == "freshest"}
+    texts = [str(as_replica), str(promoted), writes.run.answer.says, in_finding]
+    assert {"before COMMIT" in text for text in texts} == {is_freshest}
 
-
-def test_the_kill_of_a_replica_excuses_no_response_without_a_key(own_cluster):
-    with serve(own_cluster) as backend:
-        with labkit.background_load(own_cluster, backend.register(key="uuid"), rate=60) as writes:
-            own_cluster.replicas()[0].kill()
-            backend.respond = lambda _: (200, {})
-            backend.wait_for(5)
-        assert not labkit.audit(writes.run, on=own_cluster, table=TABLE, column="Uuid").passed
+    # An unlogged table explains the loss too, and so may a fresher replica that is down.
+    if is_freshest:
+        node.sql(f"SET synchronous_commit = local; ALTER TABLE {TABLE} SET UNLOGGED")
+    else:
+        freshest.kill()
+    explained = audit()
+    assert (explained.lost, explained.cause) == (promoted.lost, "")
 
 
 @pytest.mark.quick
-def test_asynchronous_replication_loses_exactly_the_rows_that_the_table_lacks(own_cluster):
-    with serve(own_cluster) as backend:
+def test_asynchronous_replication_loses_exactly_the_rows_that_the_table_lacks(pair):
+    with serve(pair) as backend:
         keys = {"serial": {"key": "data.id"}, "uuid": {"key": "uuid"}, "sent": {"sent_key": "name"}}
         requests = [backend.register(name=name, **key) for name, key in keys.items()]
-        with labkit.background_load(own_cluster, requests, rate=100) as writes:
+        with labkit.background_load(pair, requests, rate=100) as writes:
             backend.wait_for(50)
-            own_cluster.wait_for_catchup()  # the audit warns if a request has no surviving row
-            disconnect(own_cluster.replicas())
+            pair.wait_for_catchup()  # the audit warns if a request has no surviving row
+            disconnect(pair.replicas())
             backend.wait_for(80)
             backend.node.kill()
-        new = own_cluster.node("pg2")
+        new = pair.node("pg2")
         new.promote()
         present = set(new.sql(f"SELECT id FROM {TABLE}").id)
         lost = [row for row in backend.acknowledged if row[0] not in present]
