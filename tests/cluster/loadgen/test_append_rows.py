@@ -1,5 +1,6 @@
 """Writers on real servers: the write log records the true outcome of every transaction."""
 
+import contextlib
 import os
 import signal
 from collections.abc import Callable, Iterator
@@ -29,7 +30,8 @@ def run(tmp_path: Path) -> Run:
 
 
 @pytest.fixture
-def generators() -> Iterator[GeneratorPool]:
+def own_generators() -> Iterator[GeneratorPool]:
+    """Yield a generator that the test may kill or close."""
     with GeneratorPool() as made:
         yield made
 
@@ -38,15 +40,16 @@ def generators() -> Iterator[GeneratorPool]:
 def begin(cluster: Cluster, run: Run, generators: GeneratorPool) -> Iterator[Begin]:
     """`begin(rows_per_tx=…, writers=…)` on the shared cluster."""
 
-    def start(rows_per_tx: int = 1, **options: float) -> WriteLoad:
+    def start(rows_per_tx: int = 1, pool: GeneratorPool = generators, **options: float) -> WriteLoad:
         workload = AppendRowsWorkload(rows_per_tx)
         write_load.recreate_append_table(cluster, workload)
-        load = write_load.start_writers(cluster, run, generators, workload, **options)  # type: ignore[arg-type]
+        load = write_load.start_writers(cluster, run, pool, workload, **{"think_s": 0.01} | options)
+        loads.callback(load.abandon)
         load.wait_acknowledged(deadline_s=40)
         return load
 
-    yield start
-    generators.close()  # the table is dropped below: no writer may use it any more
+    with contextlib.ExitStack() as loads:  # The table is dropped below, so no writer may use it any more.
+        yield start
     for node in cluster.nodes:
         node.configure({"synchronous_standby_names": None, "synchronous_commit": None})
     with cluster.primary().session() as connection:
@@ -107,13 +110,13 @@ def _outcomes(load: WriteLoad) -> set[int]:
 
 
 def test_client_write_log_keeps_every_attempt_and_marks_in_flight_writes_after_sigkill(
-    cluster: Cluster, generators: GeneratorPool, begin: Begin
+    cluster: Cluster, own_generators: GeneratorPool, begin: Begin
 ) -> None:
-    load = begin(writers=4, timeout_s=5)
+    load = begin(pool=own_generators, writers=4, timeout_s=5, think_s=0)
     assert load.spec.write_log is not None
     path = load.spec.write_log
     wait_until(lambda: len(client_write_log.read_write_log_columns(path)[0]["key"]) > 200, 30, "200 transactions")
-    for pid in generators.pids:
+    for pid in own_generators.pids:
         os.kill(pid, signal.SIGKILL)
     with pytest.raises(LoadError, match="write log is kept"):
         load.stop()
@@ -147,9 +150,9 @@ def test_writers_switch_to_the_node_that_they_are_routed_to(cluster: Cluster, ru
     assert set(writes.loc[writes["outcome"] == "ok", "node"]) == {"pg1"}
 
 
-def test_closing_the_generator_pool_interrupts_a_running_load(begin: Begin, generators: GeneratorPool) -> None:
-    load = begin(writers=2, timeout_s=5)
-    generators.close()
+def test_closing_the_generator_pool_interrupts_a_running_load(begin: Begin, own_generators: GeneratorPool) -> None:
+    load = begin(pool=own_generators, writers=2, timeout_s=5)
+    own_generators.close()
     assert load.future.result(timeout=10).interrupted
 
 
@@ -165,7 +168,7 @@ CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON appended INITIALLY DEFERRED
 
 
 def test_an_insert_whose_commit_does_not_succeed_is_not_acknowledged(
-    make_cluster: Callable[..., Cluster], tmp_path: Path
+    make_cluster: Callable[..., Cluster], generators: GeneratorPool, tmp_path: Path
 ) -> None:
     """The server sends `INSERT 0 1` before it commits.
 
@@ -177,7 +180,7 @@ def test_an_insert_whose_commit_does_not_succeed_is_not_acknowledged(
     write_load.recreate_append_table(cluster, workload)
     # Wait for the backend to exit, or the next poll could find the same commit again.
     end = "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-    with GeneratorPool() as generators, primary.session() as connection:
+    with primary.session() as connection:
         connection.execute(_AT_COMMIT)
         primary.configure({"synchronous_commit": "local", "synchronous_standby_names": "absent"})
         found = []

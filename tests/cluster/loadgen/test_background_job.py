@@ -20,19 +20,22 @@ def _build_spec(cluster: Cluster, part: Path, options: str = "") -> LoadSpec:
     return LoadSpec(workload, (target,), OpenLoop(20), 120.0, 0.0, 5.0, 0, part)
 
 
-def test_stopping_a_job_ends_all_its_loads_and_leaves_no_control_file(cluster: Cluster, tmp_path: Path) -> None:
+def test_stopping_a_job_ends_all_its_loads_and_leaves_no_control_file(
+    cluster: Cluster, generators: GeneratorPool, tmp_path: Path
+) -> None:
     specs = [_build_spec(cluster, tmp_path / f"{name}.parquet") for name in "abc"]
-    with GeneratorPool() as generators:
-        with start_concurrent_loads(generators, specs[:2], tmp_path) as pair, start_unrecorded_load(specs[2]) as single:
-            single.raise_if_failed()
-        assert [result.interrupted for result in (*pair.stop(), single.stop())] == [True] * 3
+    with start_concurrent_loads(generators, specs[:2], tmp_path) as pair, start_unrecorded_load(specs[2]) as single:
+        single.raise_if_failed()
+    assert [result.interrupted for result in (*pair.stop(), single.stop())] == [True] * 3
     assert sorted(file.name for file in tmp_path.iterdir()) == ["a.parquet", "b.parquet"]
 
 
-def test_a_load_that_cannot_connect_raises_its_error_at_the_start(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_load_that_cannot_connect_raises_its_error_at_the_start(
+    cluster: Cluster, generators: GeneratorPool, tmp_path: Path
+) -> None:
     refused = _build_spec(cluster, tmp_path / "a.parquet", "-c no_such_setting=1")
     with pytest.raises(LoadError, match="no_such_setting"):
         start_unrecorded_load(refused)
-    with GeneratorPool() as generators, pytest.raises(LoadError, match="no_such_setting"):
+    with pytest.raises(LoadError, match="no_such_setting"):
         start_concurrent_loads(generators, [refused], tmp_path)
     assert not list(tmp_path.glob(".stop*"))

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import ClassVar
@@ -55,6 +56,12 @@ class Ask:
 
     def make_result_checker(self) -> Callable[..., bool]:
         return lambda result, _: result.ntuples == 1
+
+
+@pytest.fixture(scope="module")
+def two_generators() -> Iterator[GeneratorPool]:
+    with GeneratorPool(processes=2) as generators:
+        yield generators
 
 
 def most_at_once(begins: pd.Series, ends: pd.Series) -> int:
@@ -180,7 +187,7 @@ def test_too_many_connections_error_suggests_a_max_connections_value(load: LoadS
 
 def test_stop_file_ends_the_load_and_keeps_its_records(load: LoadSpec, seeded: Cluster, tmp_path: Path) -> None:
     stop = layout.make_stop_file_path(tmp_path)
-    spec = replace(load, duration_s=60, warmup_s=0, stop_file=stop)
+    spec = replace(load, arrivals=OpenLoop(50), duration_s=60, warmup_s=0, stop_file=stop)
     ended = in_background(spec)
     asked = "SELECT sum(idx_scan) FROM pg_stat_user_indexes WHERE indexrelname = 'users_pkey'"
     with seeded.primary().connect() as connection:
@@ -193,16 +200,17 @@ def test_stop_file_ends_the_load_and_keeps_its_records(load: LoadSpec, seeded: C
     assert result.requests == len(ops)
 
 
-def test_an_interrupt_reaches_the_generators_and_their_records_are_kept(load: LoadSpec, tmp_path: Path) -> None:
+def test_an_interrupt_reaches_the_generators_and_their_records_are_kept(
+    load: LoadSpec, two_generators: GeneratorPool, tmp_path: Path
+) -> None:
     def interrupt_soon() -> None:
         if time.monotonic() - began > 0.5:
             raise KeyboardInterrupt
 
-    with GeneratorPool() as generators:
-        began = time.monotonic()
-        spec = replace(load, duration_s=60, stop_file=layout.make_stop_file_path(tmp_path))
-        with pytest.raises(LoadInterrupted) as caught:
-            generators.run_shards([spec], interrupt_soon)
+    began = time.monotonic()
+    spec = replace(load, arrivals=OpenLoop(100), duration_s=60, stop_file=layout.make_stop_file_path(tmp_path))
+    with pytest.raises(LoadInterrupted) as caught:
+        two_generators.run_shards([spec], interrupt_soon)
     assert caught.value.results[0].interrupted
     assert len(RunTables(load.part.parent.parent).read_table("ops")) == caught.value.results[0].requests
 
@@ -216,14 +224,15 @@ def test_requests_to_a_paused_node_time_out_and_the_load_recovers(cluster: Clust
     assert running.result.sqlstates[records.DEADLINE_EXCEEDED] >= 20
 
 
-def test_two_generator_processes_share_the_request_rate_and_lose_no_record(load: LoadSpec) -> None:
+def test_two_generator_processes_share_the_request_rate_and_lose_no_record(
+    load: LoadSpec, two_generators: GeneratorPool
+) -> None:
     """The rate is shared out, the shards run at the same time, and no record is lost."""
-    with GeneratorPool(processes=2) as generators:
-        shards = generators.run_sharded_load(
-            replace(load, arrivals=OpenLoop(400, "constant"), warmup_s=0.5, duration_s=1)
-        )
+    shards = two_generators.run_sharded_load(
+        replace(load, arrivals=OpenLoop(400, "constant"), warmup_s=0.5, duration_s=1)
+    )
     ops = RunTables(load.part.parent.parent).read_table("ops")
-    assert len(generators.pids) == len(shards) == 2
+    assert len(two_generators.pids) == len(shards) == 2
     assert [shard.requests for shard in shards] == pytest.approx([300, 300], abs=1)
     assert sum(shard.requests for shard in shards) == len(ops)
     assert max(shard.from_ns for shard in shards) < min(shard.to_ns for shard in shards)
@@ -242,8 +251,8 @@ def test_load_generator_shards_are_merged_only_if_they_ran_concurrently() -> Non
 
 def test_pure_python_libpq_wrapper_triggers_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("psycopg.pq.__impl__", "python")
-    with pytest.warns(UserWarning, match=r"psycopg\[binary\]"), GeneratorPool():
-        pass
+    with ThreadPoolExecutor(1) as here, pytest.warns(UserWarning, match=r"psycopg\[binary\]"):
+        GeneratorPool(1, here)
 
 
 @pytest.mark.long
@@ -284,14 +293,15 @@ def test_thousand_users_survive_a_node_that_is_killed_paused_and_restarted(clust
     assert most_users(ops[at > back_ns]) == 1000
 
 
-def test_load_generator_shard_that_cannot_start_does_not_block_the_others(load: LoadSpec) -> None:
+def test_load_generator_shard_that_cannot_start_does_not_block_the_others(
+    load: LoadSpec, two_generators: GeneratorPool
+) -> None:
     """The failing shard's error is raised at once, and the generators remain usable."""
-    target = load.targets[0]
+    load, target = replace(load, arrivals=OpenLoop(100)), load.targets[0]
     nowhere = replace(load, targets=(replace(target, conninfo=make_conninfo(target.conninfo, port=1)),))
-    with GeneratorPool(processes=2) as generators:
-        began = time.monotonic()
-        with pytest.raises(LoadError, match="connection 1 of"):
-            generators.run_shards([nowhere if i == 1 else spec for i, spec in enumerate(load.split(2))])
-        assert time.monotonic() - began < 30
-        again = replace(load, part=load.part.with_name("again.parquet"), duration_s=0.5)
-        assert len(generators.run_sharded_load(again)) == 2
+    began = time.monotonic()
+    with pytest.raises(LoadError, match="connection 1 of"):
+        two_generators.run_shards([nowhere if i == 1 else spec for i, spec in enumerate(load.split(2))])
+    assert time.monotonic() - began < 30
+    again = replace(load, part=load.part.with_name("again.parquet"))
+    assert len(two_generators.run_sharded_load(again)) == 2

@@ -45,7 +45,7 @@ def begin(own_cluster: Cluster, run: Run, generators: GeneratorPool) -> Iterator
         def made(**options: float) -> WriteLoad:
             clients = MultiHostClientSpec(WRITERS, **options)
             load = write_load.start_writers(
-                own_cluster, run, generators, AppendRowsWorkload(), writers=clients, timeout_s=5
+                own_cluster, run, generators, AppendRowsWorkload(), writers=clients, think_s=0.02, timeout_s=5
             )
             ending.enter_context(load)
             load.wait_acknowledged(100, deadline_s=20)
