@@ -9,6 +9,8 @@ import psycopg
 import pytest
 from fixtures.clusters import paused
 
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.metrics import Sampler
 from labkit.metrics.backend_process_probe import BackendProcessProbe
@@ -21,8 +23,10 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def cluster(module_cluster):
-    return module_cluster
+def cluster(lab_data):
+    assert lab_data
+    yield EmbeddedProvider().up(ClusterSpec("late", replicas=0, settings={"max_connections": "30"}))
+    EmbeddedProvider().down("late", purge=True)
 
 
 @pytest.fixture
@@ -99,7 +103,7 @@ def test_late_sampler_blames_no_node(cluster, run):
 
 
 def test_sampler_that_is_always_late_still_finds_a_frozen_node(cluster, run):
-    node = cluster.replicas()[0]
+    node = cluster.primary()
     with paused(node), Sampler([node], run, 0.25, probes=[BlockingProbe(1000, 0.7)]):
         wait_for_event(run, ProbeFailed)
 
@@ -118,7 +122,7 @@ def test_late_reading_of_a_backends_process_is_no_outage_and_no_other_program(ru
 
 
 def test_server_without_a_free_connection_slot_responds_to_a_ping(cluster, run):
-    node = cluster.replicas()[0]
+    node = cluster.primary()
     (probe,) = (each for each in Sampler([node], run, 0.25)._every_tick if isinstance(each, ServerStatisticsProbe))
     slots = int(node.settings("max_connections")["max_connections"])
     with contextlib.ExitStack() as connections:

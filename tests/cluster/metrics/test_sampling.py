@@ -6,6 +6,8 @@ import psutil
 import pytest
 from fixtures.clusters import paused
 
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import procfs
 from labkit.clusters.waiting import wait_until
 from labkit.metrics import Sampler
@@ -36,8 +38,10 @@ def lab_data(disk_data):
 
 
 @pytest.fixture(scope="module")
-def cluster(module_cluster):
-    return module_cluster
+def cluster(lab_data):
+    assert lab_data
+    yield EmbeddedProvider().up(ClusterSpec("sampling", replicas=1))
+    EmbeddedProvider().down("sampling", purge=True)
 
 
 @pytest.fixture
@@ -82,7 +86,7 @@ def wait_for_samples(run, node, metric, count=2):
     """Wait for new samples. The first may have been in flight; the second was read after this call began."""
     since_ns = run.now_ns()
     are_stored = lambda: (series(run, node, metric).index > since_ns).sum() >= count  # noqa: E731
-    wait_until(are_stored, DEADLINE_S, f"{count} samples of {metric}", node, interval_s=0.1)
+    wait_until(are_stored, DEADLINE_S, f"{count} samples of {metric}", node, interval_s=0.3)
 
 
 def rise(run, node, metric):

@@ -6,10 +6,11 @@ from pathlib import Path
 
 import psutil
 import pytest
-from fixtures.clusters import MakeCluster
 from fixtures.clusters import server as control
 
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 
@@ -17,13 +18,10 @@ linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc
 
 
 @pytest.fixture(scope="module")
-def lab_data(disk_data: Path) -> Path:
-    return disk_data  # the checks of written bytes need a real disk
-
-
-@pytest.fixture(scope="module")
-def cluster(module_cluster):
-    return module_cluster
+def cluster(lab_data):
+    assert lab_data
+    yield EmbeddedProvider().up(ClusterSpec("usage", replicas=0))
+    EmbeddedProvider().down("usage", purge=True)
 
 
 def test_cpu_time_never_falls_while_backends_come_and_go(cluster: Cluster) -> None:
@@ -36,7 +34,7 @@ def test_cpu_time_never_falls_while_backends_come_and_go(cluster: Cluster) -> No
                 if ended >= 30 and len(readings) > 100:
                     break
                 with cluster.node("pg1").connect() as connection:
-                    connection.execute("SELECT count(*) FROM generate_series(1, 100000)")
+                    connection.execute("SELECT count(*) FROM generate_series(1, 20000)")
         finally:
             done.set()
 
@@ -55,7 +53,7 @@ def test_cpu_time_never_falls_while_backends_come_and_go(cluster: Cluster) -> No
 @linux
 def test_cpu_time_of_many_new_backends_is_counted_while_they_live(cluster: Cluster) -> None:
     """Each backend uses under two clock ticks. The postmaster's total after they exit is the exact reference."""
-    server, node = control(cluster, "pg3"), cluster.node("pg3")
+    server, node = control(cluster), cluster.primary()
     before = server.read_resource_usage().cpu_s or 0.0
     connections = [node.connect() for _ in range(60)]
     while_open = (server.read_resource_usage().cpu_s or 0.0) - before
@@ -67,10 +65,9 @@ def test_cpu_time_of_many_new_backends_is_counted_while_they_live(cluster: Clust
 
 
 @linux
-def test_shared_memory_is_counted_once_across_backends(make_cluster: MakeCluster) -> None:
-    made = make_cluster(replicas=0)
-    server = control(made)
-    node = made.primary()
+def test_shared_memory_is_counted_once_across_backends(cluster: Cluster) -> None:
+    server = control(cluster)
+    node = cluster.primary()
     sessions = [node.connect() for _ in range(10)]
     table = 40_000_000  # below a quarter of shared_buffers, so that reading keeps all of it there
     try:
@@ -92,14 +89,13 @@ def test_shared_memory_is_counted_once_across_backends(make_cluster: MakeCluster
     assert every - empty < 3 * table
 
 
-def test_usage_raises_for_a_stopped_server_and_works_after_a_restart(make_cluster: MakeCluster) -> None:
-    made = make_cluster(replicas=0)
-    server = control(made)
+def test_usage_raises_for_a_stopped_server_and_works_after_a_restart(cluster: Cluster) -> None:
+    server = control(cluster)
     first = server.read_resource_usage()
     server.kill()
     with pytest.raises(ClusterError, match=r"pg1: .*not running"):
         server.read_resource_usage()
     server.start()
-    made.node("pg1")._wait_ready(30)
+    cluster.node("pg1")._wait_ready(30)
     assert 0 < (server.read_resource_usage().cpu_s or 0) < (first.cpu_s or 0) + 10
     assert Path(str(server.describe_location()["log"])).exists()

@@ -14,6 +14,11 @@ from labkit.metrics.wait_events import WaitEventSampler
 from labkit.results.store import RunStore
 
 
+@pytest.fixture
+def own_cluster(make_cluster):
+    return make_cluster(replicas=1)
+
+
 def read_samples(run, node, after_ns=0):
     """Return the node's samples so far, each as a dict of wait event -> sessions."""
     if not run.has_table("waits"):
@@ -39,8 +44,7 @@ def test_a_recording_counts_blocked_and_open_transactions_but_no_idle_or_backgro
 
 
 def test_a_synchronous_load_obeys_littles_law_and_its_report_names_the_wait_and_the_settings(own_cluster):
-    for replica in own_cluster.replicas():
-        own_cluster.delay(replica.name, 100)
+    own_cluster.delay("pg2", 100)
     own_cluster.synchronous("ANY", 1)
     run = labkit.load_test(own_cluster, "insert", vus=4, duration_s=3)
     waits, (result,) = run.waits(), run.table().itertuples()
@@ -58,10 +62,12 @@ def test_a_frozen_node_leaves_a_gap_and_delays_neither_the_others_nor_the_end(ow
     run, frozen = RunStore(tmp_path).create("sampling", {}), own_cluster.node("pg2")
     try:
         with WaitEventSampler(own_cluster.nodes, run, flush_interval_s=0):
-            wait_until(lambda: read_samples(run, "pg2"), 20, "a sample")
+            wait_until(lambda: read_samples(run, "pg2"), 20, "a sample", interval_s=0.25)
             frozen.freeze()
             since_ns = run.now_ns()
-            wait_until(lambda: len(read_samples(run, "pg1", since_ns)) >= 5, 20, "samples of the primary")
+            wait_until(
+                lambda: len(read_samples(run, "pg1", since_ns)) >= 5, 20, "samples of the primary", interval_s=0.25
+            )
         assert len(read_samples(run, "pg2", since_ns)) <= 1  # One response may have been in flight.
         wait_until(lambda: all(t.name != "labkit-waits-pg2" for t in threading.enumerate()), 20, "its thread to end")
     finally:
@@ -72,11 +78,16 @@ def test_without_pg_monitor_the_logins_own_sessions_count_also_after_a_reconnect
     run, primary = RunStore(tmp_path).create("sampling", {}), cluster.primary()
     sampler = WaitEventSampler([AttachedNode("pg1", primary.conninfo("app"))], run, flush_interval_s=0)
     with primary.connect("app") as own, primary.connect("admin") as other, sampler:
-        wait_until(lambda: {"CPU": 0} in read_samples(run, "pg1"), 20, "a sample without sessions")
+        wait_until(lambda: {"CPU": 0} in read_samples(run, "pg1"), 20, "a sample without sessions", interval_s=0.25)
         primary.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'labkit-sampler'")
         other.execute("BEGIN")
         own.execute("BEGIN")
-        wait_until(lambda: {"idle in transaction": 1} in read_samples(run, "pg1"), 20, "the login's own session")
+        wait_until(
+            lambda: {"idle in transaction": 1} in read_samples(run, "pg1"),
+            20,
+            "the login's own session",
+            interval_s=0.25,
+        )
     assert "pg_monitor" in sampler.add_limitations({})["pg1"]["waits"]
 
 

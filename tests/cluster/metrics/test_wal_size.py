@@ -5,6 +5,8 @@ import pytest
 
 import labkit
 from labkit.clusters.providers.attach.provider import AttachedNode
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.metrics import Sampler
 from labkit.metrics import sampler as sampler_module
@@ -14,8 +16,10 @@ MIB = 2**20
 
 
 @pytest.fixture(scope="module")
-def cluster(module_cluster):
-    return module_cluster
+def cluster(lab_data):
+    assert lab_data
+    yield EmbeddedProvider().up(ClusterSpec("wal-size", replicas=1))
+    EmbeddedProvider().down("wal-size", purge=True)
 
 
 def sum_wal_files(node):
