@@ -14,6 +14,7 @@ from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.clusters.providers import config_files, provider_metadata, server_exits
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.queries import connection_reuse
 from labkit.clusters.replication import disconnection, topology
 from labkit.clusters.settings.reconfiguration import PER_NODE_SETTINGS, start_replica_after_lowered_settings
 from labkit.clusters.system import local_ports, machine
@@ -130,7 +131,7 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
             if start_replica_after_lowered_settings(node, deadline_s):
                 del problems[node.name]
     if not problems:
-        with server_exits.report_exited_server(cluster):
+        with server_exits.report_exited_server(cluster), connection_reuse.reuse_connections():
             _upgrade_primary_conninfo(cluster)
             topology.drop_abandoned_slots(cluster._member_nodes, cluster._member_nodes)
             disconnection.release_held_slots(cluster._member_nodes, cluster._member_nodes)

@@ -448,9 +448,10 @@ class EmbeddedProvider:
         background_agents.kill_all_agents(recorded.servers, spare_agent)
         account = server_account.choose_server_account()
         servers = [EmbeddedServer(node, recorded.binaries, account, recorded.settings) for node in recorded.nodes]
-        for server in servers:
-            with contextlib.suppress(ClusterError):  # the server is not running
-                server.resume()  # a frozen replica would delay the primary's shutdown by wal_sender_timeout
+        if mode != "immediate":  # a frozen replica would delay the primary's clean shutdown by wal_sender_timeout
+            for server in servers:
+                with contextlib.suppress(ClusterError):  # the server is not running
+                    server.resume()
         for server in sorted(servers, key=lambda server: not server.starts_as_primary):
             try:
                 server.stop(mode)
