@@ -36,6 +36,13 @@ def test_lab_2_gets_only_the_provider_and_the_duration(tmp_path, papermill):
     assert first == second | {"users": "900", "vus": "30", "processes": "2"}
 
 
+def test_notebook_report_takes_the_steps_of_homework_for_lab_1_alone(tmp_path):
+    both, first = (run_make(tmp_path, "--dry-run", target, "VUS=7") for target in ("homework", "notebook-report"))
+    steps = [line for line in both.splitlines() if "notebooks/labs/2_" not in line]
+    expected = [line.replace(" build/lab2.ipynb", "").replace("homework.html", "lab1.html") for line in steps]
+    assert first.splitlines() == expected
+
+
 @pytest.mark.parametrize("variable", ["LAB_PARAMS", "COMMON_LAB_PARAMS"])
 def test_options_in_a_list_of_parameters_reach_papermills_own_engine(tmp_path, variable):
     lines = run_make(tmp_path, "--dry-run", "notebook-report", f"{variable}=--execution-timeout 3").splitlines()

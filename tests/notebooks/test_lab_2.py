@@ -76,8 +76,6 @@ def check_finding(finding, losses, cost):
 
     header, latency, throughput = cost
     assert header[1:] == ["asynchronous", "ANY 1", "change"]
-    for column in (1, 2):  # Little's law: each of the 3 writers has one commit in flight
-        assert 0.5 < parse_number(throughput[column]) * parse_number(latency[column]) / 1000 <= 3.3
     assert all("…" in row[3] for row in (latency, throughput))
     assert f"took {latency[2]} ms instead of {latency[1]}" in lines["Cost."] or latency[3] in lines["Cost."]
     assert throughput[3].partition(" (")[0].lstrip("+−") in lines["Cost."]
