@@ -31,7 +31,8 @@ They are recognized in advance. Running the text again after the server's error 
 does not undo, such as creating a replication slot.
 """
 _CREATES_LOGICAL_SLOT = re.compile(r"select .*\bpg_create_logical_replication_slot \(", re.DOTALL)
-_DO_BODY = re.compile(r"do\s+(?:language\s+\w+\s+)?(\$\w*\$)(.*)\1", re.DOTALL | re.IGNORECASE)
+_DOLLAR_QUOTED = re.compile(r"(\$\w*\$)(.*)\1", re.DOTALL)
+_DO_BODY = re.compile(rf"do\s+(?:language\s+\w+\s+)?{_DOLLAR_QUOTED.pattern}", re.DOTALL | re.IGNORECASE)
 _ENDS_TRANSACTION = re.compile(r"(?:^| )(?:commit|rollback)(?: and(?: no)? chain)?$")
 _RESTRICT = re.compile(r"\\(?:un)?restrict\s+\w+\s*")
 _CLIENT_COPY = re.compile(r"copy .*\b(from stdin|to stdout)\b", re.DOTALL)
@@ -77,6 +78,12 @@ def split_do_block(statement: Statement) -> list[Statement]:
     """Split the body of a DO statement at its semicolons; empty for any other statement."""
     block = _DO_BODY.match(statement.text)
     return split_statements(block[2]) if block else []
+
+
+def split_dollar_quoted_bodies(statement: Statement) -> list[Statement]:
+    """Split the dollar-quoted strings of a statement, such as the body in CREATE FUNCTION, at their semicolons."""
+    bodies = filter(None, map(_DOLLAR_QUOTED.fullmatch, statement.pieces))
+    return [inner for body in bodies for inner in split_statements(body[2])]
 
 
 def remove_restrict_commands(text: str) -> str:

@@ -1,13 +1,14 @@
 """Finds SQL that deletes rows, and keeps others in a temporary table that would end with the session.
 
 The text decides, before anything runs, because the server may commit a part of it. The bodies of DO statements are
-read too. Functions, triggers and dynamic SQL are not.
+read too. A function or procedure that the text defines counts as saving the tables that it reads. Other functions,
+triggers and dynamic SQL are not read.
 """
 
 import re
 from dataclasses import dataclass, field
 
-from labkit.clusters.queries.query_text import Statement, split_do_block
+from labkit.clusters.queries.query_text import Statement, split_do_block, split_dollar_quoted_bodies
 
 # The patterns match the result of `_join_tokens`, anywhere, to find a command in a WITH clause or after BEGIN or THEN.
 _NAME = r"[^ (),]+(?: \. [^ ]+)*"  # people, or pg_temp . "Kept"
@@ -33,9 +34,11 @@ _DELETES = (
     re.compile(rf" delete from (?:only )?({_NAME}) "),
     re.compile(rf" merge into (?:only )?({_NAME}) .* then delete "),
 )
-# COPY kept TO 'file', or a loop of PL/pgSQL, whose body may write its rows anywhere
-_EXPORTS = re.compile(r"^ copy .* to (?:program )?'' | for .* loop ")
-_SOURCE = re.compile(rf" (?:from|join|using|table|copy|only|,)(?= ({_NAME}) )")
+# COPY kept TO 'file', or a loop or an assignment of PL/pgSQL, whose values may be written anywhere
+_EXPORTS = re.compile(r"^ copy .* to (?:program )?'' | for .* loop | : = ")
+# FROM kept, or FROM (kept JOIN people ON …)
+_SOURCE = re.compile(rf" (?:from|join|using|table|copy|only|,)(?=(?: \()* ({_NAME}) )")
+_DEFINES_ROUTINE = re.compile(r"create (?:or replace )?(?:function|procedure) ")
 # TRUNCATE TABLE people, ONLY pets, or DROP TABLE IF EXISTS people, pets
 _REMOVES_ALL_ROWS = re.compile(
     r"(?:^| begin| then| else| loop) (?:truncate(?: table)?|(?P<drop>drop table)(?P<if_exists> if exists)?) "
@@ -57,6 +60,10 @@ def find_lost_temporary_table(statements: list[Statement]) -> str | None:
     for statement in statements:
         for command in split_do_block(statement) or [statement]:
             session.follow(_join_tokens(command))
+    for statement in statements:  # last, because a routine may be defined before the table that it reads
+        if _DEFINES_ROUTINE.match(statement.tokens):
+            for command in (statement, *split_dollar_quoted_bodies(statement)):
+                session.save_sources(_join_tokens(command))
     return session.find_lost_table()
 
 
@@ -124,6 +131,15 @@ class _Session:
         else:
             self._write(text)
 
+    def save_sources(self, text: str) -> None:
+        """Count the rows of the temporary relations that `text` reads as saved."""
+        for source in self._find_sources(text):
+            source.has_unsaved_rows = False
+
+    def _find_sources(self, text: str) -> set[_TemporaryRelation]:
+        read = self._list_temporary(_find_tables(text, _SOURCE))
+        return {source for relation in read for source in (relation, *relation.sources)}
+
     def _remove_all_rows(self, removal: re.Match[str]) -> None:
         for table in (_identify(name.removeprefix("only ")) for name in removal["names"].split(" , ")):
             if table in self._relations:
@@ -142,8 +158,7 @@ class _Session:
 
     def _write(self, text: str) -> None:
         """Account for a command that may read temporary relations, and write to tables of any kind."""
-        read = self._list_temporary(_find_tables(text, _SOURCE))
-        sources = {source for relation in read for source in (relation, *relation.sources)}
+        sources = self._find_sources(text)
         deleted_from = _find_tables(text, *_DELETES)
         if deleted_from - self._relations.keys():
             self._has_deleted = True
