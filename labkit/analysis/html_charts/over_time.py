@@ -222,7 +222,7 @@ class _LoadTimeSeries:
             if b
             else (block.workload, block.arm)
             for group, block in blocks
-            if not arms or block.arm in arms
+            if not arms or shorten_arm_name(block.arm) in map(shorten_arm_name, arms)
         }
         self.rows = list(dict.fromkeys(row for row, _ in self._plot_keys.values()))
         self.columns = list(dict.fromkeys(column for _, column in self._plot_keys.values()))

@@ -7,6 +7,7 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
+from labkit._internal.names import shorten_arm_name
 from labkit._internal.number_formatting import format_percent_interval, format_relative_change
 from labkit.analysis.formatting import arm_label, wrap_arm_label
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
@@ -107,8 +108,9 @@ def draw_relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFr
         users = f", vus {row.vus:g}" if getattr(row, "vus", 0) > 0 else ""
         labels.append(f"{row.workload}{users}\n{METRIC_LABELS.get(row.metric, row.metric)}")
         if original is not None and len(original):
-            reference_rows = filter_rows(original, workload=row.workload, arm=row.arm, metric=row.metric)
-            for value in reference_rows["relative"].dropna():
+            reference_rows = filter_rows(original, workload=row.workload, metric=row.metric)
+            is_same_arm = reference_rows["arm"].map(shorten_arm_name) == shorten_arm_name(row.arm)
+            for value in reference_rows["relative"][is_same_arm].dropna():
                 label = _ORIGINAL_LABEL if _ORIGINAL_LABEL not in ax.get_legend_handles_labels()[1] else None
                 ax.plot(100 * value, index, "D", mfc=theme.white, mec=theme.black, markersize=6, label=label)
     ax.axvline(0, color=theme.black, linewidth=0.8)

@@ -131,8 +131,8 @@ def headline(run: Run, arms: Collection[str] = (), *, compact: bool = False) -> 
 
 
 def _filter_arms(frame: pd.DataFrame, arms: Collection[str]) -> pd.DataFrame:
-    """Return the rows of the given arms, or all rows if `arms` is empty."""
-    return frame[frame["arm"].isin(arms)] if arms else frame
+    """Return the rows of the given arms, with or without `round-robin` in their names; all rows if `arms` is empty."""
+    return frame[frame["arm"].map(shorten_arm_name).isin(set(map(shorten_arm_name, arms)))] if arms else frame
 
 
 def original_differences(run: Run | None = None) -> pd.DataFrame:

@@ -96,6 +96,8 @@ def test_arm_is_the_same_with_and_without_round_robin_in_its_name(make_run):
     assert list(read_rates({"all": [stored, new]}).columns[-2:]) == [ARMS[0], "replicas"]
     for arm in (ARMS[1], "replicas"):
         assert labkit.expect(candidate, f"{arm}: requests/s > -50 %", against=stored).rows
+        assert len(labkit.tables.utilisation(candidate, [arm])) == 1
+        assert "No load" not in labkit.over_time(candidate, arms=[arm], metrics=["throughput"]).html()
     assert set(compare.runs([stored, new], candidate)["arm"]) == {ARMS[0], "replicas"}
 
 
