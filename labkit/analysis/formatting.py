@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from labkit._internal import names
 from labkit._internal.full_text_frame import FullTextFrame
-from labkit._internal.number_formatting import format_change_interval, format_value_interval
+from labkit._internal.number_formatting import format_change_interval, format_value_interval, join_with_and
 from labkit.results.schema.answer import KeyFigure
 
 NOT_VALID_PREFIX = "Not valid: "
@@ -142,6 +142,15 @@ def format_row_interval(row: KeyFigure) -> str:
     return format_value_interval(row.low, row.high) if row.before is None else format_change_interval(row.low, row.high)
 
 
-def explain_separate_turns(rows: Sequence[KeyFigure]) -> list[str]:
-    """Return a note if a summary row's throughput comes from turns that the run's other results do not come from."""
-    return [SEPARATE_TURNS_NOTE] if any(row.separate for row in rows) else []
+def name_row_limits(rows: Sequence[KeyFigure]) -> str:
+    """Return the heading for the limits of summary rows. Those of imported logs may be a range instead of a CI."""
+    kinds = {"range" if row.is_range else "95 % CI" for row in rows if row.low is not None}
+    return "CI or range" if len(kinds) > 1 else next(iter(kinds), "95 % CI")
+
+
+def list_row_notes(rows: Sequence[KeyFigure]) -> list[str]:
+    """Return a note on summary rows whose throughput comes from separate turns, and one on those with a range."""
+    notes = [SEPARATE_TURNS_NOTE] if any(row.separate for row in rows) else []
+    if measures := dict.fromkeys(row.measure.removesuffix(", ms") for row in rows if row.is_range):
+        notes.append(f"The limits of {join_with_and(measures)} are the range of the logs' pieces, not a 95 % CI.")
+    return notes

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from markupsafe import Markup
 
 from labkit._internal.number_formatting import format_number, format_relative_change
-from labkit.analysis.formatting import explain_separate_turns, format_row_interval
+from labkit.analysis.formatting import format_row_interval, list_row_notes, name_row_limits
 from labkit.analysis.html_charts.markup import Chart, Tone, format_css_position, render_legend, tag
 from labkit.analysis.html_charts.scales import Scale
 from labkit.analysis.summaries import measures
@@ -19,7 +19,6 @@ _TITLES = {
     measures.P50: "Median latency, ms",
     measures.P99: "Latency of the slowest 1 % (p99), ms",
 }
-_CHANGE_HEADER = Markup("change,<br>95 % CI")
 _DIRECTION_HINTS = {"more": "more is better →", "less": "← less is better", None: ""}
 _TONES: dict[str, Tone] = {"better": "blue", "worse": "red", "nothing": "grey"}
 _SLIGHT_TONES: dict[str, Tone] = {"better": "sky", "worse": "yellow", "nothing": "grey"}
@@ -44,12 +43,15 @@ class ChangeChart(Chart):
         ticks = [tag("span", format_change_tick(tick), style=_position_at(tick, scale)) for tick in inner_ticks]
         names = [tag("span.n", name) for name in self.sides]
         corner = tag("span", "in a typical run" if self.unit == "run" else "")
-        parts = [tag("div.head", corner, names, tag("span.track", ticks), tag("span.n", _CHANGE_HEADER))]
+        change_header = Markup("change,<br>") + name_row_limits(self.rows)
+        parts = [tag("div.head", corner, names, tag("span.track", ticks), tag("span.n", change_header))]
         for (measure, better), rows in itertools.groupby(self.rows, lambda row: (row.measure, row.better)):
             parts.append(tag("div.measure", get_metric_title(measure), " ", tag("small", _DIRECTION_HINTS[better])))
             parts += [_render_row(row, scale) for row in rows]
         has_intervals = any(row.low is not None for row in self.rows)
-        meaning = "95 % confidence interval: grey if it includes “same”"
+        has_ranges = any(row.is_range for row in self.rows)
+        limits = name_row_limits(self.rows) if has_ranges else "95 % confidence interval"
+        meaning = f"{limits}: grey if it includes “same”"
         if any(row.is_slight for row in self.rows):
             meaning += "; yellow or light blue if the change is slight"
         legend_entries = [(meaning, "range")] if has_intervals else []
@@ -60,7 +62,7 @@ class ChangeChart(Chart):
 
     def list_notes(self) -> list[str]:
         """Return the sentences that appear below the chart."""
-        return [note for note in (*explain_separate_turns(self.rows), self.hint) if note]
+        return [note for note in (*list_row_notes(self.rows), self.hint) if note]
 
     def compute_scale(self) -> Scale:
         """Return a scale that covers all confidence intervals and all rounds except far outliers."""

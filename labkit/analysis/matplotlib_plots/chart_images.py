@@ -16,7 +16,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
 from labkit._internal.number_formatting import finite_or_none, format_number, format_relative_change
-from labkit.analysis.formatting import format_row_interval
+from labkit.analysis.formatting import format_row_interval, name_row_limits
 from labkit.analysis.html_charts.bars import Bar, BarChart, Segment
 from labkit.analysis.html_charts.change_chart import (
     ChangeChart,
@@ -129,8 +129,8 @@ def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Ar
     for index, row in enumerate(chart.rows):
         colour = COLOURS[choose_row_colour(row)]
         if row.low is not None and row.high is not None:
-            limits = [row.low, row.high]
-            (handles["95 % CI"],) = ax.plot(limits, [index] * 2, color=colour, lw=8, alpha=0.4, solid_capstyle="butt")
+            limits, name = [row.low, row.high], name_row_limits(chart.rows)
+            (handles[name],) = ax.plot(limits, [index] * 2, color=colour, lw=8, alpha=0.4, solid_capstyle="butt")
         if row.rounds:
             unit = "batch of turns" if row.interleaved else chart.unit
             rounds = np.clip(row.rounds, scale.low, scale.high)

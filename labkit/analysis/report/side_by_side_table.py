@@ -246,6 +246,9 @@ def _format_changes(row: _Row) -> dict[str, str]:
 def _describe_intervals(rows: Sequence[_Row]) -> list[_Note]:
     changes = [row.estimate_change(load) for row in rows if row.node == NO_NODE for load in row.loads[1:]]
     changes = [change for change in changes if not math.isnan(change.relative)]
+    if any(change.is_range for change in changes):
+        text = "Parentheses hold the 95 % confidence interval of a change, or the range of two imported logs' pieces."
+        return [_Note(text)]
     if kinds := dict.fromkeys(change.kind for change in changes if change.kind):
         sources = ", or from ".join(kind.value for kind in kinds)
         return [_Note(f"Parentheses hold the 95 % confidence interval of a change. It comes from {sources}.", "CI")]

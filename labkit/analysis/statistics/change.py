@@ -49,6 +49,7 @@ class Change(NamedTuple):
     source: Literal["rounds", "turns", "separate turns"] = "rounds"
     kind: IntervalKind | None = None  # only from `load_comparison.estimate_change`, which chooses among estimators
     is_separated: bool = False  # whether one imported log clearly beats the other throughout; see `segment_ranges`
+    is_range: bool = False  # whether the limits are the range of those logs' segments, instead of a CI
 
     @property
     def interval(self) -> tuple[float, float] | None:

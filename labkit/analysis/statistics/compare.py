@@ -166,11 +166,11 @@ def _use_ranges_if_separated(
     stats = [[compute_request_stats([block]) for block in blocks] for blocks in both_arms]
     result = {}
     for metric, change in changes.items():
-        low, high = change.relative_low, change.relative_high
-        if metric not in ("max_ms", "errors") and not (low > 0 or high < 0):
+        result[metric] = change._replace(is_separated=True)
+        if metric not in ("max_ms", "errors") and not (change.relative_low > 0 or change.relative_high < 0):
             values = [[row[metric] for row in arm] for arm in stats]
             low, high = segment_ranges.compute_change_range(values, pairs, change.relative)
-        result[metric] = change._replace(relative_low=low, relative_high=high, is_separated=True)
+            result[metric] = result[metric]._replace(relative_low=low, relative_high=high, is_range=True)
     return result
 
 

@@ -29,10 +29,10 @@ def estimate_change(baseline: ComparedLoad, candidate: ComparedLoad, metric: str
     change = Change(before, after, after / before - 1 if before > 0 else math.nan)
     if node != NO_NODE:
         return change
-    a, b = ([each.request_figures[metric] for each in load.single_loads] for load in (baseline, candidate))
     if not (baseline.repetitions or candidate.repetitions):
-        kind, (low, high) = IntervalKind.WITHIN_RUN, _estimate_within_run(baseline, candidate, metric)
-    elif baseline.is_paired or baseline.runs == candidate.runs:  # the arms of one run are a pair too
+        return _add_limits_within_run(change, baseline, candidate, metric)
+    a, b = ([each.request_figures[metric] for each in load.single_loads] for load in (baseline, candidate))
+    if baseline.is_paired or baseline.runs == candidate.runs:  # the arms of one run are a pair too
         kind = _classify_pairs(baseline.runs, candidate.runs)
         low, high = _to_changes(intervals.pooled_ratio(a, b, [before, after]))
     else:
@@ -61,16 +61,20 @@ def _to_changes(ratio: intervals.Interval) -> tuple[float, float]:
     return float(ratio[1]) - 1, float(ratio[2]) - 1
 
 
-def _estimate_within_run(baseline: ComparedLoad, candidate: ComparedLoad, metric: str) -> tuple[float, float]:
-    """Return the limits of a change between two arms of one run; NaN if the run did not compare these figures."""
-    run, unknown = candidate.run, (math.nan, math.nan)
+def _add_limits_within_run(change: Change, baseline: ComparedLoad, candidate: ComparedLoad, metric: str) -> Change:
+    """Add the limits of a change between two arms of one run, unless the run did not compare these figures."""
+    run = candidate.run
     if baseline.run is not run or not compare.comparisons(run) or not isinstance(run.blocks[0], LoadBlock):
-        return unknown
-    change = compare.compare_arm_pair(run, candidate.workload, candidate.arm, baseline.arm).get(metric)
+        return change
+    compared = compare.compare_arm_pair(run, candidate.workload, candidate.arm, baseline.arm).get(metric)
     shown = [load.request_figures[metric] for load in (baseline, candidate)]
-    if change is None or not all(map(math.isclose, shown, (change.baseline, change.other), strict=False)):
-        return unknown  # separate turns, or an unpaired round
-    return change.relative_low, change.relative_high
+    if compared is None or not all(map(math.isclose, shown, (compared.baseline, compared.other), strict=False)):
+        return change  # separate turns, or an unpaired round
+    if compared.interval is None:
+        return change
+    low, high = compared.interval
+    kind = None if compared.is_range else IntervalKind.WITHIN_RUN
+    return change._replace(relative_low=low, relative_high=high, kind=kind, is_range=compared.is_range)
 
 
 class LoadComparison:

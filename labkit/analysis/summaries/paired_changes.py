@@ -101,6 +101,7 @@ def build_change_row(label: str, measure: str, better: BetterDirection, change: 
         change=None if low is None else relative,
         low=low,
         high=high,
+        is_range=change.is_range and low is not None,
         better=better,
         rounds=tuple(round(share, 4) for share in change.by_round),
         interleaved=change.source != "rounds",

@@ -7,8 +7,9 @@ from labkit._internal.number_formatting import format_number, format_quantity, f
 from labkit.analysis.formatting import (
     SentenceList,
     describe_validity_problems,
-    explain_separate_turns,
     format_row_interval,
+    list_row_notes,
+    name_row_limits,
 )
 from labkit.analysis.summaries.line_wrapping import TERMINAL_WIDTH, truncate, wrap_lines
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure, list_setup_lines
@@ -48,7 +49,7 @@ def render_summary(
     settings = _wrap_settings(answer, width)
     rows = render_table(answer.rows, answer.sides, width)
     follow_up = [line for item in answer.next[:1] for line in wrap_lines(f"{item.question} {item.answer}", width)]
-    notes = explain_separate_turns(answer.rows)
+    notes = list_row_notes(answer.rows)
     rows_and_note = rows + [line for note in notes for line in wrap_lines(note, width)] + settings
     layouts = (
         [head, rows_and_note, warning + follow_up],
@@ -81,7 +82,7 @@ def render_full_summary(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style
     head += map(bold, _wrap_heading(answer, width))
     warnings = [line for warning in answer.doubts for line in wrap_lines(f"! {warning.phrase}.", width, "  ")]
     follow_ups = [line for item in answer.next for line in _format_follow_up(item, width)]
-    notes = [*explain_separate_turns(answer.rows), *answer.notes]
+    notes = [*list_row_notes(answer.rows), *answer.notes]
     note_lines = [line for note in notes for line in wrap_lines(f"- {note}", width, "  ")]
     table = render_table(answer.rows, answer.sides, width, keep_full_cells=True)
     return _join_paragraphs([head, table, _wrap_settings(answer, width), warnings, follow_ups, note_lines])
@@ -134,7 +135,7 @@ def render_table(
     before = [sides[0], *("" if row.before is None else format_number(row.before) for row in rows)]
     value = [sides[1], *(format_number(row.value) for row in rows)]
     change = ["change", *("" if row.change is None else format_relative_change(row.change) for row in rows)]
-    intervals = ["95 % CI", *map(format_row_interval, rows)]
+    intervals = [name_row_limits(rows), *map(format_row_interval, rows)]
     columns = [(label, "<"), (measure, "<"), (before, ">"), (value, ">"), (change, ">")]
     columns += [(intervals, "<"), (remark, "<")]
     for length in _TRACK_WIDTHS:

@@ -27,6 +27,7 @@ from labkit.results.store import Run
 
 _Pair = RowPair[Sequence[Any]]  # the data of a row is its load blocks, or its failover trials
 _SEGMENTS_AGREE = "all pieces agree, and the limits are their range"
+_SEGMENT_RANGE = "the limits are the range of the pieces"
 RunGroup = Sequence[Run]
 Measurement = tuple[str, Estimate, str]
 """One result to check a threshold against, as (title, estimate, remark).
@@ -158,12 +159,21 @@ def _measure_loads(threshold: Threshold, runs: RunGroup, against: RunGroup) -> I
             yield title, Estimate(math.nan, -1.0, math.inf, "the baseline has no such measurement"), ""
         elif target in baseline_of:
             _, baseline = pairs[baseline_of[target]].data
-            estimate = measurements.estimate_arm_change(threshold, baseline[0], blocks[0], runs[0])
-            remark = f"against {arm_label(baseline_of[target].names[1])}"
-            if agreed := _decide_by_segments(threshold, estimate, blocks, baseline):
-                yield title, agreed, f"{remark}; {_SEGMENTS_AGREE}"
-            else:
-                yield title, _widen_if_data_missing(threshold, estimate, blocks, baseline), remark
+            estimate, remark = _measure_arm_change(threshold, blocks, baseline, runs[0])
+            against_arm = f"against {arm_label(baseline_of[target].names[1])}"
+            yield title, estimate, f"{against_arm}; {remark}" if remark else against_arm
+
+
+def _measure_arm_change(
+    threshold: Threshold, blocks_by_run: Sequence[Blocks], baseline: Sequence[Blocks], run: Run
+) -> tuple[Estimate, str]:
+    """Estimate a metric's change between two arms of `run`. Return it with a remark."""
+    estimate = measurements.estimate_arm_change(threshold, baseline[0], blocks_by_run[0], run)
+    if spread := measurements.estimate_separated_change(threshold, estimate, baseline[0], blocks_by_run[0]):
+        return _widen_if_data_missing(threshold, spread, blocks_by_run, baseline), _SEGMENT_RANGE
+    if agreed := _decide_by_segments(threshold, estimate, blocks_by_run, baseline):
+        return agreed, _SEGMENTS_AGREE
+    return _widen_if_data_missing(threshold, estimate, blocks_by_run, baseline), ""
 
 
 def _measure_value(threshold: Threshold, blocks_by_run: Sequence[Blocks]) -> tuple[Estimate, str]:

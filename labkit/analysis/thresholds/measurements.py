@@ -162,13 +162,6 @@ def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run
         baseline, candidate = before[0].facts, after[0].facts
         if turns := interleaved_time_slices.find_separate_turns(run, candidate.workload, candidate.arm, baseline.arm):
             return estimates.estimate_paired_change(turns[0].rates, turns[1].rates, [arm.rate for arm in turns])
-    estimate = _estimate_change_from_rounds(threshold, before, after)
-    if estimate.low <= 0 <= estimate.high and compare.find_separating_pairs((before, after)):
-        return estimate_from_segment_range(threshold, estimate, after, before) or estimate
-    return estimate
-
-
-def _estimate_change_from_rounds(threshold: Threshold, before: Blocks, after: Blocks) -> Estimate:
     if compare.is_unpaired(after):
         by_round = [[compute_pooled_metric(threshold, [block]) for block in blocks] for blocks in (before, after)]
         pooled = [compute_pooled_metric(threshold, blocks) for blocks in (before, after)]
@@ -179,6 +172,15 @@ def _estimate_change_from_rounds(threshold: Threshold, before: Blocks, after: Bl
     pooled = [compute_pooled_metric(threshold, list(itertools.chain(*rounds))) for rounds in arms if rounds]
     factor = max(block.facts.ci_widening_factor for block in (*before, *after))
     return estimates.estimate_paired_change(a, b, pooled, factor)
+
+
+def estimate_separated_change(
+    threshold: Threshold, estimate: Estimate, before: Blocks, after: Blocks
+) -> Estimate | None:
+    """Return the segments' range if one imported log clearly beats the other, but the estimate's CI includes zero."""
+    if estimate.low <= 0 <= estimate.high and compare.find_separating_pairs((before, after)):
+        return estimate_from_segment_range(threshold, estimate, after, before)
+    return None
 
 
 def estimate_from_segment_range(

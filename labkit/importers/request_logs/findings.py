@@ -5,6 +5,7 @@ import pandas as pd
 from labkit._internal.full_text_frame import FullTextFrame
 from labkit._internal.number_formatting import format_number
 from labkit.analysis import frames
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.results.schema import ImportedBlock
@@ -39,7 +40,17 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     frame = frame.drop(index=_list_unrecorded_columns(run), level=1, errors="ignore")
     if list_unpaired_variants(run):
         frame = frame.rename(columns={"paired difference": "unpaired difference"})
+    if _has_ranges(run):
+        frame = frame.rename(columns=lambda name: name.replace("95 % interval", "95 % interval or range"))
     return FullTextFrame(frame.rename_axis(columns="sides: all requests"))
+
+
+def _has_ranges(run: Run) -> bool:
+    """Return whether the limits of any difference are the range of the logs' segments."""
+    return any(
+        compare.compare_arm_pair(run, row.workload, row.arm, row.against)[row.metric].is_range
+        for row in iter_rows(compare.arms(run))
+    )
 
 
 def _list_unrecorded_columns(run: Run) -> list[str]:

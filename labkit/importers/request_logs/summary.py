@@ -174,7 +174,7 @@ def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure, int]]:
             # A CI from 0.1 to 10 times the baseline is too wide to be useful.
             is_useless = change.relative_low < -0.9 and change.relative_high > 9
             rounds = change.n if pair.arm in unpaired else len(row.rounds)
-            yield pair.arm, row.with_changes(low=None, high=None) if is_useless else row, rounds
+            yield pair.arm, row.with_changes(low=None, high=None, is_range=False) if is_useless else row, rounds
 
 
 def _list_separated_labels(run: Run) -> list[str]:

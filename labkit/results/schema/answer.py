@@ -57,6 +57,7 @@ class KeyFigure(StoredModel):
     change: float | None = None  # the relative change, value / before - 1
     low: float | None = None  # `low` and `high` bound the 95 % CI of `change`, or of `value` if there is no `before`.
     high: float | None = None
+    is_range: bool = False  # whether `low` and `high` are instead the range of two imported logs' time segments
     better: BetterDirection | None = None
     rounds: tuple[float, ...] = ()  # the change in each round, or in each batch of turns
     interleaved: bool = False  # whether the row was measured in turns

@@ -19,9 +19,11 @@ from benchmarks import pieces
 from labkit._internal import paths
 from labkit.analysis.export import export_run
 from labkit.analysis.frames import measured_blocks
+from labkit.analysis.html_charts import ChangeChart
 from labkit.analysis.statistics import intervals, segment_ranges
 from labkit.analysis.summaries import run_comparison
 from labkit.cli import main
+from labkit.importers.request_logs import findings
 from labkit.importers.request_logs.log_import import import_logs, read_log
 
 pytestmark = pytest.mark.slow
@@ -127,9 +129,13 @@ def test_logs_that_are_far_apart_differ_despite_their_trends_and_keep_their_name
     run = labkit.from_requests(pd.concat(logs), baseline="50")
     assert run.answer.says.startswith("Yes: ")
     assert [row.significant_direction for row in run.answer.rows] == ["worse"] * 4
+    assert "range of the logs' pieces, not a 95 % CI" in ChangeChart(run.answer.rows, run.answer.sides).list_notes()[0]
+    assert "95 % interval or range" in findings.tabulate_results(run)
+    assert any("range of two imported logs" in note for note in labkit.tables.side_by_side(run).attrs["notes"])
     report = labkit.expect(run, "requests/s > -30 %", "p50 < 70 ms", "250: p50 < 200 ms")
     verdicts = [("250", "broken"), ("50", "held"), ("250", "broken"), ("250", "cannot tell")]
     assert [(row.subject, row.verdict) for row in report.rows] == verdicts
+    assert report.rows[0].remark == "against 50; the limits are the range of the pieces"
 
 
 @pytest.mark.parametrize(
