@@ -48,6 +48,10 @@ class ChangeChart(Chart):
         for (measure, better), rows in itertools.groupby(self.rows, lambda row: (row.measure, row.better)):
             parts.append(tag("div.measure", get_metric_title(measure), " ", tag("small", _DIRECTION_HINTS[better])))
             parts += [_render_row(row, scale) for row in rows]
+        notes = [tag("small", note) for note in self.list_notes()]
+        return tag("figure.changes", parts, self._render_legend(), notes)
+
+    def _render_legend(self) -> Markup:
         has_intervals = any(row.low is not None for row in self.rows)
         has_ranges = any(row.is_range for row in self.rows)
         limits = name_row_limits(self.rows) if has_ranges else "95 % confidence interval"
@@ -57,8 +61,7 @@ class ChangeChart(Chart):
         legend_entries = [(meaning, "range")] if has_intervals else []
         units = dict.fromkeys("batch of turns" if row.interleaved else self.unit for row in self.rows if row.rounds)
         legend_entries += [(f"one {' or '.join(units)}", "round")] if units else []
-        notes = [tag("small", note) for note in self.list_notes()]
-        return tag("figure.changes", parts, render_legend(legend_entries), notes)
+        return render_legend(legend_entries)
 
     def list_notes(self) -> list[str]:
         """Return the sentences that appear below the chart."""
