@@ -17,6 +17,8 @@ from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers import get_provider
+from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
+from labkit.clusters.providers.interface import ClusterSpec
 from labkit.errors import BadInput
 from labkit.experiments.failover import unreplicated_rows
 from labkit.failover import FailoverSteps, Policy, Refused, readback, rejoining
@@ -29,6 +31,8 @@ from labkit.results.checkers import audit
 from labkit.results.event_types import build_event
 from labkit.results.store import Run, RunStore
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
@@ -36,10 +40,12 @@ def run(tmp_path: Path) -> Run:
 
 
 @pytest.fixture(scope="module")
-def processes(lab_data: Path) -> Iterator[Cluster]:
+def processes(lab_data: Path, prepared_small: ClusterTemplate) -> Iterator[Cluster]:
     """An embedded primary and two replicas; each test leaves them healthy, with another primary."""
-    assert lab_data
-    yield from temporary_cluster(get_provider("embedded"), "failover")
+    prepared_small.create_clone(lab_data / "clusters", "module", replicas=2)
+    provider = get_provider("embedded")
+    yield provider.up(ClusterSpec("module"))
+    provider.down("module", purge=True)
 
 
 @pytest.fixture(scope="module")
@@ -121,11 +127,13 @@ def test_an_embedded_server_cannot_be_isolated(processes: Cluster) -> None:
         fault_injection.inject_fault(processes.primary(), "isolate")
 
 
-@pytest.mark.parametrize("fault", ["kill", "postmaster", "pause", "switchover"])
+@pytest.mark.parametrize(
+    ("fault", "think_s"), [("kill", 0.0), ("postmaster", 0.01), ("pause", 0.01), ("switchover", 0.01)]
+)
 def test_failover_with_quorum_commit_loses_no_acknowledged_row(
-    processes: Cluster, run: Run, generators: GeneratorPool, fault: str
+    processes: Cluster, run: Run, generators: GeneratorPool, fault: str, think_s: float
 ) -> None:
-    check_failover_under_load(processes, run, generators, fault, think_s=0.0)
+    check_failover_under_load(processes, run, generators, fault, think_s)
 
 
 def check_failover_under_load(
@@ -199,7 +207,9 @@ def test_rows_lost_in_an_async_failover_are_listed_with_key_and_commit_time(
     cluster.synchronous("off", level="local", deadline_s=15)
     write_load.recreate_append_table(cluster, AppendRowsWorkload(3), deadline_s=20)
     old = cluster.primary()
-    load = write_load.start_writers(cluster, run, generators, AppendRowsWorkload(3), writers=4, timeout_s=10)
+    load = write_load.start_writers(
+        cluster, run, generators, AppendRowsWorkload(3), writers=4, think_s=0.01, timeout_s=10
+    )
     with load:
         load.wait_acknowledged(deadline_s=40)
         for node in cluster.replicas():

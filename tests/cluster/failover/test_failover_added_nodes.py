@@ -16,13 +16,12 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.failover import FailoverSteps, Refused, offline_state
 
-pytestmark = pytest.mark.usefixtures("small_clusters")
 TABLE = "CREATE TABLE notes (id serial PRIMARY KEY)"
 
 
 @pytest.fixture
-def pair(make_cluster) -> Cluster:
-    cluster = make_cluster(replicas=1, settings={"wal_level": "logical"})
+def pair(make_configured_cluster) -> Cluster:
+    cluster = make_configured_cluster(replicas=1, settings={"wal_level": "logical"})
     cluster.primary().sql(TABLE)
     cluster.synchronous("ANY", 1)
     return cluster
@@ -80,8 +79,10 @@ def test_commits_that_a_subscriber_acknowledged_count_as_acknowledged(pair, subs
 
 
 @pytest.mark.parametrize("logging", [{"log_line_prefix": "%m "}, {"log_min_messages": "fatal"}])
-def test_subscriber_with_the_name_of_a_replica_counts_although_the_log_does_not_identify_it(make_cluster, logging):
-    pair = make_cluster(replicas=1, settings={"wal_level": "logical", **logging})
+def test_subscriber_with_the_name_of_a_replica_counts_although_the_log_does_not_identify_it(
+    make_configured_cluster, logging
+):
+    pair = make_configured_cluster(replicas=1, settings={"wal_level": "logical", **logging})
     pair.primary().sql(TABLE)
     pair.synchronous("ANY", 1)
     subscribe(pair, "pg2")
@@ -156,8 +157,8 @@ def test_failover_sees_nodes_that_were_added_or_removed_elsewhere(pair):
     assert earlier.failover().name == "pg2"
 
 
-def test_restored_server_is_kept_from_streaming_over_its_own_wal_until_it_is_rewound(make_cluster):
-    cluster = make_cluster(replicas=0, settings={"wal_keep_size": "128MB"})
+def test_restored_server_is_kept_from_streaming_over_its_own_wal_until_it_is_rewound(make_configured_cluster):
+    cluster = make_configured_cluster(replicas=0, settings={"wal_keep_size": "128MB"})
     primary, restored = cluster.primary(), cluster.add_node("restored")
     source = primary.conninfo("replication")
     restored.run("pg_basebackup", "-d", source, "-D", restored.data_directory, "-N", "-c", "fast")

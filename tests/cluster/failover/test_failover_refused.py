@@ -17,9 +17,11 @@ from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results.checkers import audit
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 
-def test_second_concurrent_failover_is_refused(own_cluster: Cluster) -> None:
-    cluster, old = own_cluster, own_cluster.node("pg1")
+
+def test_second_concurrent_failover_is_refused(cluster: Cluster) -> None:
+    old = cluster.node("pg1")
     with (
         contextlib.closing(FailoverSteps(cluster, old)),
         pytest.raises(ClusterError, match="in progress"),

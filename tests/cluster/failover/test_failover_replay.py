@@ -20,7 +20,7 @@ SMALL = {"cluster": "replayed", "writers": 4, "before_s": 0.6, "behind_s": 0.4, 
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("provider")
+@pytest.mark.usefixtures("provider", "small_clusters")
 @pytest.mark.parametrize(("mode", "fault"), [("async", "kill-all-behind"), ("ANY 1", "kill-one-behind")])
 def test_replayed_potential_loss_at_promotion_matches_the_audit(mode: str, fault: str) -> None:
     run = labkit.run_failover(labkit.Failover.build(SMALL | {"mode": mode, "fault": fault, "accept_data_loss": True}))

@@ -15,7 +15,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.failover import FailoverSteps, Policy, Refused
 
-pytestmark = pytest.mark.usefixtures("small_clusters")
+pytestmark = pytest.mark.usefixtures("small_clusters", "short_frozen_logins")
 
 
 def data(node: Node) -> Path:
@@ -108,9 +108,9 @@ def test_no_commit_waits_for_a_replica_that_fails_during_the_failover(own_cluste
     assert commits(pg2)
 
 
-def test_replica_whose_wal_was_recycled_does_not_block_the_failover(make_cluster: MakeCluster) -> None:
+def test_replica_whose_wal_was_recycled_does_not_block_the_failover(make_configured_cluster: MakeCluster) -> None:
     """Also, synchronous_commit does not fall to the value on a candidate that missed the change."""
-    cluster = make_cluster(settings={"wal_keep_size": "0"})
+    cluster = make_configured_cluster(settings={"wal_keep_size": "0"})
     pg1, pg2, pg3 = cluster.nodes
     cluster.synchronous("ANY", 1, "remote_apply", deadline_s=20)
     pg2.configure({"synchronous_commit": "remote_write"})

@@ -58,8 +58,10 @@ def test_stopped_replica_is_detached_unless_a_config_file_sets_primary_conninfo(
     assert explain_why_not_following_primary(pg2, []) is None
 
 
-def test_quorum_is_not_proven_after_synchronous_commit_was_reset_on_the_primary(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(replicas=1, settings={"synchronous_commit": "off"})
+def test_quorum_is_not_proven_after_synchronous_commit_was_reset_on_the_primary(
+    make_configured_cluster: MakeCluster,
+) -> None:
+    cluster = make_configured_cluster(replicas=1, settings={"synchronous_commit": "off"})
     pg1, pg2 = cluster.nodes
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     insert(pg1)
@@ -92,9 +94,9 @@ def test_quorum_set_by_hand_loses_no_acknowledged_commit(own_cluster: Cluster) -
 
 @pytest.mark.parametrize(("fault", "lost_commits"), [("kill", None), ("stop", 0)])
 def test_loss_is_unknown_after_a_crash_with_synchronous_commit_off(
-    make_cluster: MakeCluster, fault: str, lost_commits: int | None
+    make_configured_cluster: MakeCluster, fault: str, lost_commits: int | None
 ) -> None:
-    cluster = make_cluster(replicas=1, settings={"synchronous_commit": "off"})
+    cluster = make_configured_cluster(replicas=1, settings={"synchronous_commit": "off"})
     pg1 = cluster.node("pg1")
     pg1.sql("CREATE TABLE kept (id int)")
     getattr(pg1, fault)()

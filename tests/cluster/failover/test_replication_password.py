@@ -18,6 +18,7 @@ def follow_repoint_advice(cluster, error):
     exec(f"stack{call}", {"stack": cluster})
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_waits_for_streaming_name_a_missing_or_wrong_password(make_cluster):
     cluster = make_cluster(replicas=1)
     primary, (replica,) = cluster.primary(), cluster.replicas()
