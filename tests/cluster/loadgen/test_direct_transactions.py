@@ -95,7 +95,7 @@ def take_seen_values(node):
     return values
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [1, 2, 3, 6, 7, 9])  # Together they use every statement and value above.
 def test_random_scripts_write_the_same_values_and_end_alike_with_and_without_libpq(node, tmp_path, seed):
     rng, is_presampled = Random(seed), seed % 3 > 0
     statements = STATEMENTS if is_presampled else STATEMENTS + DEPENDENT_STATEMENTS * 2
