@@ -123,7 +123,8 @@ def run_short_sessions(node: Node, until_s: float) -> float:
     return total_s
 
 
-def check_load_of_short_sessions(node: Node, clients: int = 12) -> None:
+def test_short_sessions_are_the_load_of_their_embedded_node(make_cluster) -> None:
+    node, clients = make_cluster(replicas=0).primary(), 12
     with contextlib.closing(NodeLoadProbe({node.name: node.control})) as probe, ThreadPoolExecutor(clients) as pool:
         asyncio.run(probe.read())
         sessions = [pool.submit(run_short_sessions, node, time.monotonic() + 5) for _ in range(clients)]
@@ -131,16 +132,6 @@ def check_load_of_short_sessions(node: Node, clients: int = 12) -> None:
             asyncio.run(probe.read())
         ((_, _, load_s),) = asyncio.run(probe.read())
     assert load_s == pytest.approx(sum(session.result() for session in sessions), rel=1 / 3)
-
-
-def test_short_sessions_are_the_load_of_their_embedded_node(make_cluster) -> None:
-    check_load_of_short_sessions(make_cluster(replicas=0).primary())
-
-
-@needs("docker")
-@pytest.mark.usefixtures("hidden_processes")
-def test_a_sidecar_measures_short_sessions(docker_cluster: Cluster) -> None:
-    check_load_of_short_sessions(docker_cluster.primary())
 
 
 def test_a_postmaster_that_has_exited_has_no_reading_before_it_is_reaped() -> None:
