@@ -7,8 +7,6 @@ import os
 import re
 import signal
 import stat
-import subprocess
-import sys
 from pathlib import Path
 
 import psutil
@@ -18,6 +16,7 @@ from fixtures.os_users import User
 
 import labkit
 from labkit._internal import paths
+from labkit.clusters.node import Node
 from labkit.clusters.system import processes
 
 
@@ -52,52 +51,33 @@ def test_cluster_moves_off_taken_ports_and_other_os_users_cannot_hold_its_locks(
     assert rows(after.node("pg2")) == 3
 
 
-LISTEN = "import socket, sys; held = socket.create_server(('127.0.0.1', int(sys.argv[1]))); print(); input()"
-
-
-def test_killed_server_restarts_on_a_new_port_and_leaves_no_shared_memory(student: User, neighbour: User) -> None:
-    def up() -> int:
-        return json.loads(student.labkit("up", "--replicas", "0", "--json").stdout)[0]["nodes"][0]["port"]
-
-    def kill() -> set[str]:
-        pid = int(next(student.data.rglob("postmaster.pid")).read_text().split()[0])
-        mapped = Path(f"/proc/{pid}/maps").read_text(encoding="utf-8")
-        processes.signal_all(members := processes.list_process_tree(psutil.Process(pid)), signal.SIGKILL)
-        processes.wait_for_exit(members, 30, "the server")
-        return set(re.findall(r"/dev/shm/PostgreSQL\.\d+", mapped))
-
-    port = up()
-    durable = "SET synchronous_commit = on; CREATE TABLE mine AS SELECT 4711"
-    assert student.labkit("psql", "pg1", "-c", durable).returncode == 0
-    files = kill()
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-uc", LISTEN, str(port)], **neighbour.options() | pipes) as listener:
-        assert listener.stdout.readline()
-        assert up() != port
-        listener.communicate("\n")
-    assert "4711" in student.labkit("psql", "pg1", "-c", "TABLE mine").stdout
-    files |= kill()
-    assert student.labkit("down", "--purge").returncode == 0
-    assert files
-    assert [file for file in files if Path(file).exists()] == []
-
-
-def test_purge_removes_the_shared_memory_of_a_killed_server(make_cluster: MakeCluster) -> None:
-    primary = make_cluster(replicas=0).primary()
-    pid = primary.control.describe_location()["pid"]
-    assert isinstance(pid, int)
-    with contextlib.closing(primary.connect()) as connection:
+def kill_and_list_shared_memory(node: Node) -> tuple[int, set[str]]:
+    """Kill a server without labkit's own clean-up. Return its pid, and the files of its shared memory."""
+    pid = node.control.describe_location()["pid"]
+    with contextlib.closing(node.connect()) as connection:
         connection.execute("ANALYZE")  # statistics outgrow their first memory
         mapped = Path(f"/proc/{connection.info.backend_pid}/maps").read_text(encoding="utf-8")
         members = processes.list_process_tree(psutil.Process(pid))
         processes.signal_all(members, signal.SIGKILL)
+    processes.wait_for_exit(members, 30, "the server")
     files = set(re.findall(r"/dev/shm/PostgreSQL\.\d+", mapped))
     assert len(files) >= 2
-    processes.wait_for_exit(members, 30, "the server")
+    return pid, files
+
+
+def test_killed_server_restarts_on_a_new_port_and_leaves_no_shared_memory(make_cluster: MakeCluster) -> None:
+    before = make_cluster(replicas=0).primary()
+    insert(before, 2)
+    first_pid, first_files = kill_and_list_shared_memory(before)
+    with taken_port(port := before.port):
+        after = labkit.up("own", 0).primary()
+    assert after.port != port
+    assert rows(after) == 2
+    second_pid, second_files = kill_and_list_shared_memory(after)
     labkit.down("own", purge=True)
-    assert [file for file in files if Path(file).exists()] == []
+    assert [file for file in first_files | second_files if Path(file).exists()] == []
     segments = Path("/proc/sysvipc/shm").read_text(encoding="utf-8").splitlines()
-    assert str(pid) not in [line.split()[4] for line in segments]
+    assert {str(first_pid), str(second_pid)}.isdisjoint(line.split()[4] for line in segments)
 
 
 def test_uid_without_a_passwd_entry_starts_servers_or_gets_an_explanation(student: User) -> None:
