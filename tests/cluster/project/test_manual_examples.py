@@ -26,7 +26,7 @@ TIMEOUT_S = 600
 pytestmark = pytest.mark.timeout(TIMEOUT_S + 120)
 
 REPLACEMENTS = {
-    "README.md": {"users=100_000": "users=10_000", "duration_s=8": "duration_s=2, think_s=0.1"},
+    "README.md": {"users=100_000": "users=2_000", "duration_s=8": "duration_s=1, think_s=0.5"},
     "python.md": {'mode="ANY 1"': 'mode="ANY 1", think_s=0.02'},
 }
 """Page -> edits that make its examples cheaper. Their loads need not be long, or saturate the CPU."""
@@ -42,6 +42,9 @@ assert len(both) == len(objective) and abs(both.latency_ms - both.p99_ms).max() 
 """
 }
 """Page -> code that runs after its examples, and checks their values."""
+
+IN_PROCESS = ("failover.md", "reports.md", "run_format.md")
+"""The pages whose examples do not depend on their process, and so need no new one."""
 
 FAILOVER_STEPS = ("started", "servers are up", "is lost", "is chosen", "audit passed", "block 0 has ended", "complete")
 OUTPUT = {"python.md": (r"\Afailover/\S+: No .*lost", ".*".join(FAILOVER_STEPS))}
@@ -106,11 +109,15 @@ def run_python(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str
 
 @pytest.mark.parametrize("page", list(filter(read_examples, manual_pages.PAGES)), ids=lambda page: page.stem)
 @pytest.mark.usefixtures("empty_data_folder")
-def test_python_examples_of_each_docs_page_run(page: Path, tmp_path: Path) -> None:
+def test_python_examples_of_each_docs_page_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = "\n".join(read_examples(page))
     for old, new in REPLACEMENTS.get(page.name, {}).items():
         assert old in program
         program = program.replace(old, new)
+    if page.name in IN_PROCESS:
+        monkeypatch.chdir(tmp_path)
+        exec(program, {})
+        return
     if re.search(r"labkit\.(cluster|run)\(|postgres_cluster", program):
         program = cheap_logins.build_prelude() + program
     (tmp_path / "page_examples.py").write_text(program + ASSERTIONS.get(page.name, ""), encoding="utf-8")

@@ -53,10 +53,12 @@ def test_run_that_exceeds_cgroup_limits_is_refused(member_of, files, tmp_path, m
     assert not list((tmp_path / "data").rglob("run.json"))
 
 
-def test_run_that_exceeds_jupyterhub_limits_is_refused(student):
+def test_run_that_exceeds_jupyterhub_limits_is_refused(tmp_path, monkeypatch):
+    for name, value in {"CPU_LIMIT": 0.5, "MEM_LIMIT": 2**30, "LABKIT_DATA": tmp_path}.items():
+        monkeypatch.setenv(name, str(value))
     asked = ("-p", "vus=100000", "-p", "processes=256", "-p", "connections=256", "-p", "arms=primary-only")
-    done = student.labkit("run", "read-scaling", *asked, CPU_LIMIT="0.5", MEM_LIMIT=str(2**30))
-    assert done.returncode == 2
+    done = invoke("run", "read-scaling", *asked)
+    assert done.exit_code == 2
     assert "0.5 cores" in done.stderr
     assert "1,024 MiB" in done.stderr
 

@@ -13,7 +13,6 @@ from fixtures.os_users import User
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit.clusters import fault_injection
-from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
@@ -105,14 +104,15 @@ def test_listener_on_the_port_of_a_dead_server_receives_no_password(
 
 
 def test_up_advises_restarting_a_server_started_by_an_earlier_release(
-    own_cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    if int(own_cluster.version.split(".")[0]) < 16:
+    cluster = make_cluster(replicas=1)
+    if int(cluster.version.split(".")[0]) < 16:
         pytest.skip("before PostgreSQL 16, replicas connect through the Unix socket")
-    replica = own_cluster.replicas()[0]
+    replica = cluster.replicas()[0]
     replica.control.stop()
     with monkeypatch.context() as patch:
         patch.setattr(processes, "build_server_environment", lambda _=None: {"LC_ALL": "C"})
         replica.control.start()
-    EmbeddedProvider().up(ClusterSpec(own_cluster.name, len(own_cluster.nodes) - 1))
+    EmbeddedProvider().up(ClusterSpec(cluster.name, 1))
     assert capsys.readouterr().err.startswith(f"{replica.name}: started by")

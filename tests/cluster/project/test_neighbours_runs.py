@@ -2,7 +2,9 @@
 
 import csv
 import shutil
+from pathlib import Path
 
+from fixtures.command_line import invoke
 from fixtures.os_users import User
 
 from labkit._internal import paths
@@ -40,13 +42,12 @@ def test_crafted_runs_cannot_overwrite_files_emit_escapes_or_hang(student: User,
     assert (student.home / "thesis").read_text() == "mine\n"
 
 
-def test_csv_export_escapes_names_that_look_like_formulas(student: User, neighbour: User) -> None:
-    sample, theirs = min((paths.sample_runs_folder() / "cpu-budget").iterdir()), neighbour.home / "formula"
+def test_csv_export_escapes_names_that_look_like_formulas(tmp_path: Path) -> None:
+    sample, theirs = min((paths.sample_runs_folder() / "cpu-budget").iterdir()), tmp_path / "formula"
     shutil.copytree(sample, theirs, ignore=shutil.ignore_patterns("derived"))
     run = open_run(theirs)
     run.update(blocks=[block.with_changes(workload="=1+1") for block in run.blocks])
-    (theirs / "run.json").chmod(0o644)
-    done = student.labkit("export", str(theirs), "--format", "blocks", "-o", "blocks.csv")
-    assert done.returncode == 0, done.stderr
-    cells = [cell for row in csv.reader((student.home / "blocks.csv").read_text().splitlines()) for cell in row]
+    done = invoke("export", str(theirs), "--format", "blocks", "-o", str(tmp_path / "blocks.csv"))
+    assert done.exit_code == 0, done.stderr
+    cells = [cell for row in csv.reader((tmp_path / "blocks.csv").read_text().splitlines()) for cell in row]
     assert {cell[:2] for cell in cells if "=1+1" in cell} == {"'="}

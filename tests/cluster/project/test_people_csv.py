@@ -20,8 +20,8 @@ COURSE_ROWS = "Тестов Пётр,1990-01-02,Тверь\nПробная Ве�
 @pytest.fixture(scope="module")
 def cluster(lab_data):
     del lab_data
-    with labkit.cluster(replicas=0) as cluster:
-        yield cluster
+    yield labkit.up("people", replicas=0)
+    labkit.down("people", purge=True)
 
 
 @pytest.fixture

@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 import pytest
+from fixtures import cheap_logins
 
 PROGRAM = """
 import inspect, sys
@@ -12,7 +13,7 @@ import labkit
 with labkit.cluster(replicas=0) as cluster:
     node = cluster.primary()
     repr((node.url, node.log(), node.sql("EXPLAIN SELECT 1"), node.sql("SELECT pg_current_wal_lsn()")))
-    run = labkit.load_test(cluster, "insert", vus=1, duration_s=1)
+    run = labkit.load_test(cluster, "insert", rate=20, duration_s=0.5, warmup_s=0)
 run.plot("throughput"), run.log(), run.report()
 
 def is_from_labkit(value):
@@ -44,5 +45,6 @@ assert sys.excepthook is sys.__excepthook__
 
 @pytest.mark.slow
 def test_labkit_patches_no_library_and_installs_no_import_finder_or_excepthook() -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=200, check=False)
+    program = cheap_logins.build_prelude() + PROGRAM
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=200, check=False)
     assert done.returncode == 0, done.stderr
