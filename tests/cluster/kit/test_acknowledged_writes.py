@@ -41,9 +41,13 @@ def test_a_wait_that_cannot_succeed_fails_before_its_deadline(cluster):
     reads = labkit.background_load(cluster, "SELECT 1", rate=10)
     with pytest.raises(BadInput, match=r"(?s)count.*deadline_s"):
         reads.wait_for_acknowledged(0, "soon")
-    with pytest.raises(LoadError, match="not started"):
-        reads.wait_for_acknowledged()
-    with reads, pytest.raises(LoadError, match="only reads"):
-        reads.wait_for_acknowledged()
+    waits = reads.wait_for_acknowledged, reads.wait_for_commit_at_risk
+    for wait in waits:
+        with pytest.raises(LoadError, match="not started"):
+            wait()
+    with reads:
+        for wait in waits:
+            with pytest.raises(LoadError, match="only reads"):
+                wait()
     with labkit.background_load(cluster, "insert", rate=50, duration_s=0.5) as brief, pytest.raises(LoadError):
         brief.wait_for_acknowledged(10_000, 60)

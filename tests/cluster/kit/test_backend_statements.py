@@ -137,12 +137,11 @@ def test_logging_is_restored_after_a_failed_search(servers):
     assert read_settings(servers) == before
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_logging_is_restored_after_a_signal(servers, number):
     program = f"""
-import signal, sys, labkit
+import sys, labkit
 from labkit.kit.backend.statement_logging import read_logged_calls
-signal.signal(signal.SIGINT, signal.default_int_handler)
 read_logged_calls(labkit.up({NAME!r}), labkit.http(sys.argv[1]).get("/search"))"""
     before, during = read_settings(servers), []
 

@@ -7,7 +7,7 @@ import pytest
 
 import labkit
 from labkit.clusters.replication import disconnection
-from labkit.errors import Declined, LoadError
+from labkit.errors import Declined
 from labkit.kit import waiting_commits
 
 pytestmark = pytest.mark.usefixtures("lab_data")
@@ -71,17 +71,7 @@ def test_a_synchronous_kill_waits_for_a_slow_commit(trio):
         primary.kill()
 
 
-@pytest.mark.parametrize("mode", ["off", "ANY 1"])
-def test_only_a_running_load_of_writes_can_put_a_commit_at_risk(trio, mode):
-    trio.synchronous(mode)
-    reads = labkit.background_load(trio, "SELECT 1", rate=10)
-    with pytest.raises(LoadError, match="not started"):
-        reads.wait_for_commit_at_risk()
-    with reads, pytest.raises(LoadError, match="only reads"):
-        reads.wait_for_commit_at_risk()
-
-
-def test_the_kill_is_not_delayed_until_the_lag_would_stop_a_failover(monkeypatch):
+def test_the_kill_is_not_delayed_until_the_lag_would_stop_a_failover(make_cluster, monkeypatch):
     pauses = []
 
     def write_wal(seconds):
@@ -89,21 +79,19 @@ def test_the_kill_is_not_delayed_until_the_lag_would_stop_a_failover(monkeypatch
         primary.sql("SELECT pg_logical_emit_message(true, 'test', repeat('x', 3000000))")
 
     monkeypatch.setattr(waiting_commits, "time", SimpleNamespace(monotonic=time.monotonic, sleep=write_wal))
-    with labkit.cluster(replicas=0) as cluster:
-        primary = cluster.primary()
-        waiting_commits.wait_for_waiting_commit(primary)
+    primary = make_cluster(replicas=0).primary()
+    waiting_commits.wait_for_waiting_commit(primary)
     assert 2 <= len(pauses) <= 5  # 3 MB each, and a failover allows 16 MiB
 
 
-def test_the_kill_is_not_delayed_by_wait_events_that_cannot_be_read(monkeypatch):
+def test_the_kill_is_not_delayed_by_wait_events_that_cannot_be_read(make_cluster, monkeypatch):
     pauses = []
     monkeypatch.setattr(waiting_commits, "time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
-    with labkit.cluster(replicas=0) as cluster:
-        primary = cluster.primary()
-        primary.sql("CREATE ROLE plain")
-        as_plain_role = SimpleNamespace(_own_session=lambda: primary._own_session(options="-c role=plain"))
-        waiting_commits.wait_for_waiting_commit(as_plain_role)
-        primary.sql("GRANT pg_monitor TO plain; REVOKE SELECT ON pg_stat_activity FROM PUBLIC")
-        waiting_commits.wait_for_waiting_commit(as_plain_role)
+    primary = make_cluster(replicas=0).primary()
+    primary.sql("CREATE ROLE plain")
+    as_plain_role = SimpleNamespace(_own_session=lambda: primary._own_session(options="-c role=plain"))
+    waiting_commits.wait_for_waiting_commit(as_plain_role)
+    primary.sql("GRANT pg_monitor TO plain; REVOKE SELECT ON pg_stat_activity FROM PUBLIC")
+    waiting_commits.wait_for_waiting_commit(as_plain_role)
     assert len(pauses) == 2
     assert max(pauses) <= 1

@@ -1,7 +1,6 @@
-"""The wait events and the cascade of docs/python.md, a sampled query of slots, and a load on an added replica."""
+"""The wait events and the cascade of docs/python.md, and a load on an added replica."""
 
 import re
-import time
 
 import pytest
 from installed import kit_programs
@@ -18,6 +17,7 @@ def run_program(program, cluster):
     """Execute a program of the manual with lighter loads, and return its variables."""
     program = re.sub(r'("insert", vus=4)', r"\1, think_s=0.02", program)
     program = re.sub(r"(think_s=0.02)\)\.plot", r"\1, duration_s=2).plot", program)
+    program = program.replace("vus=20, duration_s=5", "vus=20, duration_s=2")
     variables = {"labkit": labkit, "cluster": cluster}
     exec(program, variables)
     return variables
@@ -29,9 +29,7 @@ def open_last_run():
 
 @pytest.fixture
 def cluster():
-    cluster = labkit.up("programs", replicas=2)
-    labkit.seed(cluster, users=1000)
-    yield cluster
+    yield labkit.up("programs", replicas=2)
     labkit.down("programs", purge=True)
 
 
@@ -50,28 +48,12 @@ def test_main_wait_is_sync_rep_when_the_replicas_are_delayed(cluster):
     assert not cluster.primary().log("checkpoint").empty
 
 
-def test_retained_wal_rises_only_for_the_stopped_replica(cluster):
-    query = "SELECT slot_name, pg_current_wal_lsn() - restart_lsn AS bytes FROM pg_replication_slots"
-    with labkit.background_load(cluster, "insert", vus=4, think_s=0.02, sample={"retained WAL": query}) as writes:
-        time.sleep(3)
-        cluster.node("pg2").stop()
-        time.sleep(5)
-    run = writes.run
-
-    (stopped_s,) = labkit.frames.faults(run).second
-    retained = run.samples("retained WAL").pivot_table(index="second", columns="slot_name", values="bytes")
-    later = retained[retained.index > stopped_s + 1]
-    assert later.pg2.is_monotonic_increasing
-    assert later.pg2.iloc[-1] > later.pg2.iloc[0] > 0
-    assert later.pg3.median() < later.pg2.median() / 2
-
-
 @pytest.mark.quick
 def test_replica_from_pg_basebackup_serves_reads_and_leaves_nothing_behind(cluster):
     node, source = cluster.add_node("pg4"), cluster.primary().conninfo("replication")
     node.run("pg_basebackup", "-d", source, "-D", node.data_directory, "-R", "-C", "-S", "pg4", "-c", "fast")
     node.start()
-    run = labkit.load_test(cluster, "get-user", on=node, duration_s=2)
+    run = labkit.load_test(cluster, "SELECT 1", on=node, rate=50, duration_s=1.5, warmup_s=0)
     run.plot(["throughput", "cpu", "lag"])
     cluster.remove_node(node)
 

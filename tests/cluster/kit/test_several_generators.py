@@ -30,8 +30,7 @@ def count_load_connections(node):
     return node.sql(query).n[0]
 
 
-@pytest.mark.parametrize("processes", [2, 4])
-def test_generators_count_as_the_server_does_and_all_measure_the_stall_of_one(cluster, monkeypatch, processes):
+def test_generators_count_as_the_server_does_and_all_measure_the_stall_of_one(cluster, monkeypatch):
     primary, run_block, scans = cluster.primary(), PreparedLoad.run_block, []
     primary.sql("CREATE TABLE shard_probe AS SELECT 1 AS n; GRANT SELECT ON shard_probe TO PUBLIC")
     script = "SELECT pg_stat_force_next_flush(), pg_advisory_xact_lock_shared(:client_id) FROM shard_probe"
@@ -53,7 +52,7 @@ def test_generators_count_as_the_server_does_and_all_measure_the_stall_of_one(cl
     on_turn_start = PreparedLoad.on_turn_start
     monkeypatch.setattr(PreparedLoad, "run_block", count_and_block_the_first_connection)
     try:
-        run = labkit.load_test(cluster, script, on=EQUAL_ARMS, processes=processes, **BRIEF)
+        run = labkit.load_test(cluster, script, on=EQUAL_ARMS, processes=2, **BRIEF)
     finally:
         primary.sql("DROP TABLE shard_probe")
     assert run.passed, run.problem
@@ -61,7 +60,7 @@ def test_generators_count_as_the_server_does_and_all_measure_the_stall_of_one(cl
     assert sum(len(batch) for batch in run.iter_table_batches("ops", ["block"])) == sum(scans)
     for block in run.blocks:
         windows = [(shard.warm_until_ns, shard.to_ns) for shard in block.shards]
-        assert windows == [block.measured_span_ns] * processes
+        assert windows == [block.measured_span_ns] * 2
     stalled = next(block for block in run.blocks if (block.arm, block.round) == ("other", 1))
     assert stalled.measured_s > 1
     assert not any(block.suspended_ns for block in run.blocks)

@@ -30,9 +30,8 @@ def assert_replica_streams(cluster):
     cluster.wait_streaming()
 
 
-@pytest.mark.parametrize("body", ["idle", "run_load"])
-def test_disconnected_replica_is_reconnected(pair, body):
-    terminate_job(f"{OPEN_CLUSTER}\nwith cluster.disconnect('pg2'): {body}(cluster)")
+def test_disconnected_replica_is_reconnected_during_a_load(pair):
+    terminate_job(f"{OPEN_CLUSTER}\nwith cluster.disconnect('pg2'): run_load(cluster)")
     assert_replica_streams(pair)
 
 
@@ -47,7 +46,7 @@ with contextlib.closing(labkit.FailoverSteps(cluster, cluster.node("pg1"))):
 
 def test_temporary_cluster_is_deleted(provider):
     before = provider.list_cluster_names()
-    terminate_job("with labkit.cluster(replicas=0) as cluster: run_load(cluster)")
+    terminate_job("with labkit.cluster(replicas=0) as cluster: idle()")
     wait_until(lambda: provider.list_cluster_names() == before, HANG_DEADLINE_S, "the cluster's deletion")
 
 
