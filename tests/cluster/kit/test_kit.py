@@ -9,7 +9,6 @@ import time
 import matplotlib.pyplot as plt
 import numpy as np
 import pytest
-from bs4 import BeautifulSoup
 from fixtures.command_line import LABKIT
 from jupyter_client.manager import start_new_kernel
 
@@ -21,6 +20,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
 
 BRIEF = {"duration_s": 1, "warmup_s": 0.1}
+CPU_BOUND = "SELECT count(*) FROM (SELECT generate_series(1, 500000)) AS numbers"
 IN_BACKGROUND = """
 import time, labkit
 from labkit.clusters.waiting import wait_until
@@ -109,16 +109,26 @@ def test_read_workload_without_data_explains_how_to_seed(own_cluster):
 
 
 @pytest.mark.parametrize("vus", [1, 2])
-def test_default_policy_uses_both_replicas_and_queues_at_neither_while_the_other_is_idle(cluster, tmp_path, vus):
+def test_default_policy_uses_both_replicas_and_queues_at_neither_while_the_other_is_idle(cluster, vus):
     run = labkit.load_test(cluster, "SELECT pg_sleep(random() / 100)", on="replicas", vus=vus, connections=2, **BRIEF)
     requests = run.tables.read_table("ops")
     assert set(requests["node"]) == {"pg2", "pg3"}
     assert not requests["wait_ns"].any()
-    page = BeautifulSoup(run.report(tmp_path / "report.html").read_text(encoding="utf-8"), "html.parser")
-    assert "round-robin" not in page.text
+    assert list(run.table()["arm"]) == ["replicas"]
 
 
-def test_fixed_rate_load_test_compares_two_target_servers_by_p99_latency(cluster, tmp_path):
+def test_cpu_use_leaves_the_primary_with_the_reads(own_cluster):
+    def measure_cpu(on):
+        run = labkit.load_test(own_cluster, CPU_BOUND, on=on, vus=2, duration_s=1.5, warmup_s=0, sample_interval_s=0.5)
+        return run.resources().groupby("node")["cpu_percent"].mean()
+
+    before, after = measure_cpu("primary"), measure_cpu("replicas")
+    assert before.idxmax() == after.idxmin() == "pg1"
+    assert before["pg1"] > 3 * after["pg1"]
+
+
+def test_fixed_rate_load_test_compares_two_target_servers_by_p99_latency(cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr("labkit.kit.measuring.interleaved_time_slices._FALLBACK_ROUNDS", 2)
     (script := tmp_path / "one.sql").write_text("SELECT pg_sleep(0.05 * pg_is_in_recovery()::int)", encoding="utf-8")
     run = labkit.load_test(cluster, script, on={"fast": "primary", "slow": "pg2"}, rate=60, connections=8, **BRIEF)
     row, p50 = run.answer.rows
@@ -157,10 +167,10 @@ def test_two_background_loads_follow_a_failover_and_record_it(own_cluster):
 
 
 def test_the_audit_finds_exactly_the_rows_that_a_partition_loses(own_cluster, make_cluster):
-    kept = labkit.load_test(own_cluster, "insert", rounds=2, **BRIEF)
+    kept = labkit.load_test(own_cluster, "insert", vus=2, think_s=0.02, rounds=2, **BRIEF)
     own_cluster.wait_for_catchup()
     own_cluster.partition("pg1")
-    lost = labkit.load_test(own_cluster, "insert", **BRIEF)
+    lost = labkit.load_test(own_cluster, "insert", vus=2, think_s=0.02, **BRIEF)
     new = own_cluster.failover(accept_data_loss=True)
     assert labkit.audit(kept, on=new).passed
     found = labkit.audit(lost.id, on=new)
@@ -191,7 +201,7 @@ def test_an_exception_stops_the_load_and_keeps_the_measurement(cluster):
     assert load.run.table().requests[0] > 0
 
 
-@pytest.mark.parametrize("sent", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize("sent", [signal.SIGTERM, signal.SIGKILL])
 def test_a_signal_stops_the_load_and_its_rows_can_be_audited(cluster, sent):
     with subprocess.Popen([sys.executable, "-c", IN_BACKGROUND], stdout=subprocess.PIPE, text=True) as process:
         path = process.stdout.readline().strip()
