@@ -4,6 +4,7 @@ import contextlib
 import math
 import random
 import threading
+import time
 
 import numpy as np
 import pytest
@@ -28,7 +29,10 @@ def few_rounds(monkeypatch):
 
 
 @pytest.fixture
-def servers():
+def servers(monkeypatch):
+    """Yield two backends that take 10 ms to respond, so that their closed loops leave CPU to others."""
+    reply = api_server._Handler.reply
+    monkeypatch.setattr(api_server._Handler, "reply", lambda *arguments: time.sleep(0.01) or reply(*arguments))
     with serve_api() as old, serve_api() as new:
         yield {"old": old, "new": new}
 

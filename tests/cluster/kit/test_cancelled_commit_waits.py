@@ -16,11 +16,17 @@ SCRIPTS = {
 WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
 
+@pytest.fixture(scope="module")
+def cluster(lab_data):
+    del lab_data
+    with labkit.cluster(replicas=0, settings={"synchronous_commit": "on"}) as cluster:
+        yield cluster
+
+
 @pytest.mark.parametrize("kind", SCRIPTS)
-def test_only_the_cancelled_commit_is_unknown(make_cluster, kind):
-    cluster = make_cluster(replicas=0, settings={"synchronous_commit": "on"})
+def test_only_the_cancelled_commit_is_unknown(cluster, kind):
     primary = cluster.primary()
-    primary.sql("CREATE TABLE notes (id int)")
+    primary.sql("DROP TABLE IF EXISTS notes; CREATE TABLE notes (id int)")
 
     def count_rows():
         return primary.sql("SELECT count(*) AS n FROM notes").n[0]
@@ -29,7 +35,7 @@ def test_only_the_cancelled_commit_is_unknown(make_cluster, kind):
         primary.sql(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
         primary.sql("SELECT pg_reload_conf()")
 
-    with labkit.background_load(cluster, SCRIPTS[kind], vus=1, timeout_s=60) as load:
+    with labkit.background_load(cluster, SCRIPTS[kind], vus=1, think_s=0.01, timeout_s=60) as load:
         wait_until(lambda: count_rows() > 5, 30, "the first commits")
         require_standby("absent")
         wait_until(lambda: len(primary.sql(f"SELECT pid {WAITING}")), 30, "a waiting commit")

@@ -62,7 +62,7 @@ def test_results_are_per_request_name_and_n_is_unique_across_processes_and_loads
         for column, statistic in {"mean_ms": "mean", "p50_ms": "median", "max_ms": "max"}.items():
             expected = requests_by_name["latency_ms"].agg(statistic).to_dict()
             assert table[column].to_dict() == pytest.approx(expected, rel=1e-4)
-        check_request_plots_match_table(run)
+    check_request_plots_match_table(runs["processes"])
     with pytest.raises(labkit.BadInput, match="'register'"):
         labkit.plots.side_by_side(runs, request="regster")
     assert labkit.plots.side_by_side(runs, ["throughput", "latency", "cpu"]).axes

@@ -1,7 +1,9 @@
 """An index is dropped and created without harm to the backend, and its scans show whether the search uses it."""
 
+import time
+
 import pytest
-from fixtures.search_backend import SEARCH, TABLE, run_backend, search_prefix
+from fixtures.search_backend import SEARCH, TABLE, SearchBackend, run_backend, search_prefix
 
 import labkit
 from labkit.clusters.waiting import becomes_true_within, wait_until
@@ -18,14 +20,23 @@ CREATE = "CREATE INDEX names ON app.people (last_name text_pattern_ops)"
 def cluster(lab_data):
     del lab_data
     with labkit.cluster(replicas=1) as cluster:
+        cluster.primary().sql(TABLE)
         yield cluster
 
 
 @pytest.fixture
 def servers(cluster):
-    cluster.primary().sql(f"{TABLE}; {CREATE}")
+    cluster.primary().sql(f"{DROP}; {CREATE}")
     cluster.wait_for_catchup()
     return cluster
+
+
+@pytest.fixture(autouse=True)
+def slow_backend_and_fast_polls(monkeypatch):
+    """Keep the probes' closed loops from taking all the CPU, and notice a blocker sooner."""
+    respond = SearchBackend.respond
+    monkeypatch.setattr(SearchBackend, "respond", lambda *arguments: time.sleep(0.03) or respond(*arguments))
+    monkeypatch.setattr("labkit.kit.backend.lock_watch._POLL_INTERVAL_S", 0.2)
 
 
 def list_indexes(servers):
@@ -72,7 +83,7 @@ def test_idle_transaction_of_the_backend_is_ended_if_it_has_only_read(servers, n
 
 @pytest.mark.parametrize("blocker", ["the backend's write", "another client's read"])
 def test_other_blocker_is_named_and_left_alone(servers, blocker, monkeypatch, capsys):
-    monkeypatch.setattr(index_changes, "LOCK_TIMEOUT_S", 5)
+    monkeypatch.setattr(index_changes, "LOCK_TIMEOUT_S", 2)
     with (
         run_backend(servers, search_prefix) as (imitation, backend),
         servers.primary().connect(application_name="report") as other,
@@ -86,7 +97,7 @@ def test_other_blocker_is_named_and_left_alone(servers, blocker, monkeypatch, ca
         with pytest.raises(labkit.ClusterError, match=named):
             index_changes.try_index_change(servers, locks, DROP, CREATE)
         assert capsys.readouterr().out.count(f"waits for session {holder.info.backend_pid}") == 1
-        holder.execute("COMMIT")
+        holder.execute("ROLLBACK")
     assert list_indexes(servers)
 
 

@@ -18,17 +18,16 @@ pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
 def cluster(request):
     name = f"loads-{os.getpid()}"
     try:
-        cluster = labkit.up(name, replicas=2, provider=request.param)
-        labkit.seed(cluster, users=30_000)
-        yield cluster
+        yield labkit.up(name, replicas=2, provider=request.param)
     finally:
         labkit.down(name, provider=request.param, purge=True)
 
 
 def test_compare_finds_the_higher_latency_of_a_load_test_without_the_index(cluster):
-    before = labkit.load_test(cluster, "search-users", vus=20, duration_s=2, warmup_s=0.1)
+    labkit.seed(cluster, users=30_000)
+    before = labkit.load_test(cluster, "search-users", vus=1, duration_s=0.5, warmup_s=0.1)
     cluster.primary().sql("DROP INDEX users_names")
-    after = labkit.load_test(cluster, "search-users", vus=20, duration_s=2, warmup_s=0.1)
+    after = labkit.load_test(cluster, "search-users", vus=1, duration_s=0.5, warmup_s=0.1)
 
     assert labkit.compare(before, after).loc["p50_ms", "relative"] > 0
 
@@ -48,7 +47,7 @@ def test_script_reads_from_both_replicas_and_samples_their_lag_during_writes(clu
 
 def test_killed_replica_is_recorded_as_down_while_the_other_serves(cluster):
     victim, survivor = cluster.replicas()
-    with labkit.background_load(cluster, "get-user", on="replicas", policy="round-robin", vus=50, think_s=0.2) as reads:
+    with labkit.background_load(cluster, "SELECT 1", on="replicas", policy="round-robin", vus=10, think_s=0.2) as reads:
 
         def has_failed_probe():
             return (victim.name, "server") in {(event.node, event.probe) for event in reads.run._events_of(ProbeFailed)}

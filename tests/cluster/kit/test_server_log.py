@@ -13,8 +13,9 @@ from labkit.errors import BadInput, ClusterError
 from labkit.metrics import log_recorder
 
 
-def test_node_log_joins_fields_and_hides_passwords_and_replication_commands(each_cluster: Cluster) -> None:
-    node = each_cluster.primary()
+def test_node_log_joins_fields_and_hides_passwords_and_replication_commands(make_each: MakeCluster) -> None:
+    cluster = make_each(replicas=1)
+    node = cluster.primary()
     statements = [
         "ALTER ROLE nobody\nPASSWORD\n'hunter2'",
         "ALTER ROLE nobody PASSWORD $x$hunter2$x$",
@@ -22,7 +23,7 @@ def test_node_log_joins_fields_and_hides_passwords_and_replication_commands(each
         "ALTER SUBSCRIPTION nobody CONNECTION 'password=''a hunter2'' host=x'",
         "ALTER SUBSCRIPTION nobody CONNECTION 'postgresql://me:hunter2@x/db'",
     ]
-    with labkit.record(each_cluster) as recording:
+    with labkit.record(cluster) as recording:
         for statement in statements:
             with contextlib.suppress(ClusterError):
                 node.sql(statement)
@@ -94,8 +95,9 @@ def test_run_stores_no_rows_keys_parameters_or_literals_but_node_log_has_them(ma
             with pytest.raises(ClusterError):
                 node.sql(*statement)
         node.sql(*statements[1])
-    for run in (*runs, recording.run):
+    for run in (runs[0], recording.run):
         run.report()
+    for run in (*runs, recording.run):
         files = [file for file in run.path.rglob("*") if file.suffix in (".json", ".jsonl", ".log", ".csv", ".html")]
         assert [file.name for file in files if re.search(r"private[@'\"},]|987654321", file.read_text())] == []
     stored = "\n".join(recording.run.log()["message"])

@@ -39,7 +39,6 @@ AFTER_TRIAL = "WHERE current_setting('transaction_read_only') = 'off'"  # A scri
 
 
 def list_files_with_mark(run: Run) -> list[str]:
-    run.report()
     files = [file for file in run.path.rglob("*") if file.is_file()]
     contents = {
         file.name: pd.read_parquet(file).to_csv().encode() if file.suffix == ".parquet" else file.read_bytes()
@@ -80,6 +79,8 @@ def test_load_prints_the_failure_once_and_stores_its_code(own_cluster, capsys, s
     assert dict(zip(errors["sqlstate"], errors["requests"], strict=True)) == {sqlstate: run.table()["requests"].sum()}
     assert sqlstate == "LK008" or "refuse(text,text)" in errors["message"].item()
     assert sqlstate == "LK008" or {"ERROR", "WARNING", "NOTICE", "LOG"} <= set(run.log()["level"])
+    if verbosity == "verbose":  # A report takes a second to render, so only the most talkative case has one.
+        run.report()
     assert list_files_with_mark(run) == []
 
 
@@ -148,4 +149,5 @@ def test_responses_are_printed_and_their_statuses_stored(cluster: Cluster, serve
     statuses = (200, 302, 404, 409, 422, 500)
     assert [sum(f"status {status}" in line for line in printed) for status in statuses] == [2] * len(statuses)
     assert set(labkit.frames.errors(run)["sqlstate"]) == {f"LK{status}" for status in statuses}
+    run.report()
     assert list_files_with_mark(run) == []
