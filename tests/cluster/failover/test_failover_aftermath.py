@@ -17,7 +17,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.failover import FailoverSteps, Policy
 
-pytestmark = pytest.mark.usefixtures("small_clusters")
+pytestmark = pytest.mark.usefixtures("small_clusters", "short_frozen_logins")
 
 
 def replication(cluster: Cluster, node: str) -> str:

@@ -9,7 +9,7 @@ from labkit.clusters.replication import sync_replication
 from labkit.clusters.waiting import wait_until
 from labkit.failover import Refused, cascades, rejoining
 
-pytestmark = pytest.mark.usefixtures("small_clusters")
+pytestmark = pytest.mark.usefixtures("small_clusters", "short_frozen_logins")
 
 
 @pytest.fixture

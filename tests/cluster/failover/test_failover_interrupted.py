@@ -29,7 +29,7 @@ from labkit.clusters.system import processes
 from labkit.failover import FailoverSteps, Policy, progress_journal
 from labkit.results.event_types import build_event
 
-pytestmark = pytest.mark.usefixtures("small_clusters")
+pytestmark = pytest.mark.usefixtures("small_clusters", "short_frozen_logins")
 STEPS = ("survey", "decide", "preflight", "fence", "promote_called", "promote", "repair", "route", "repoint")
 PAUSED = "survey, one receiver stopped"  # only while the primary hangs
 InterruptAt = Callable[[str, signal.Signals], None]

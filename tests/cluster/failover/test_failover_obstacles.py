@@ -17,7 +17,7 @@ from labkit.errors import WaitTimeout
 from labkit.failover import FailoverSteps, Policy, Refused
 from labkit.managers.failure_detector import FailureDetector
 
-pytestmark = pytest.mark.usefixtures("small_clusters")
+pytestmark = pytest.mark.usefixtures("small_clusters", "short_frozen_logins")
 NAMES = "synchronous_standby_names"
 
 
@@ -360,13 +360,11 @@ def test_status_shows_the_wal_that_a_stopped_replica_retains(own_cluster):
     assert "slot pg3 retains" in on_own("status").stdout
 
 
-def test_logical_slots_that_the_new_primary_lacks_are_named(own_cluster, caplog):
-    for node in own_cluster.nodes:
-        node.configure({"wal_level": "logical"}, restart=True)
-    own_cluster.wait_streaming()
+def test_logical_slots_that_the_new_primary_lacks_are_named(make_configured_cluster, caplog):
+    cluster = make_configured_cluster(replicas=1, settings={"wal_level": "logical"})
     create = "SELECT pg_create_logical_replication_slot(%s, 'pgoutput'), pg_create_physical_replication_slot('backup')"
-    own_cluster.primary().sql(create, ["orders"])
-    new = own_cluster.switchover()
+    cluster.primary().sql(create, ["orders"])
+    new = cluster.switchover()
     assert "orders" in caplog.text
     assert "backup" not in caplog.text
     new.sql(create, ["invoices"])

@@ -13,7 +13,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.failover import FailoverSteps, Policy, Refused, offline_state
 
-pytestmark = pytest.mark.usefixtures("small_clusters")
+pytestmark = pytest.mark.usefixtures("small_clusters", "short_frozen_logins")
 
 
 def files(node: Node) -> SupportsOfflineFileAccess:

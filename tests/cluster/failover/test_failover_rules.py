@@ -17,7 +17,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.failover import FailoverSteps, Policy, Refused, fencing
 
-pytestmark = pytest.mark.usefixtures("small_clusters")
+pytestmark = pytest.mark.usefixtures("small_clusters", "short_frozen_logins")
 
 
 def test_missing_final_commit_record_counts_as_a_lost_commit(make_cluster: MakeCluster) -> None:

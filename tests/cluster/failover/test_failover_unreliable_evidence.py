@@ -78,6 +78,7 @@ def test_stale_sync_setting_on_a_surviving_replica_is_not_trusted(own_cluster: C
     assert pg2.role() == "replica"
 
 
+@pytest.mark.usefixtures("short_frozen_logins")
 def test_replica_that_hangs_after_the_primary_fails_is_reported_as_unresponsive(own_cluster: Cluster) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
@@ -96,6 +97,7 @@ def test_replica_that_hangs_after_the_primary_fails_is_reported_as_unresponsive(
                 steps.decide()
 
 
+@pytest.mark.usefixtures("short_frozen_logins")
 def test_hanging_replica_does_not_block_configuration_failover_or_rejoin(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=3)
     pg1, _, pg3, pg4 = cluster.nodes
