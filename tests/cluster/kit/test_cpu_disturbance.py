@@ -24,7 +24,10 @@ from labkit.results.schema import LoadBlock
 from labkit.results.schema import blocks as schema
 from labkit.results.store import Run
 
-pytestmark = pytest.mark.skipif(not procfs.HAS_PROCFS, reason="per-process CPU accounting needs /proc")
+pytestmark = [
+    pytest.mark.before_release,
+    pytest.mark.skipif(not procfs.HAS_PROCFS, reason="per-process CPU accounting needs /proc"),
+]
 BUSY_FOR_S = 90
 SHORT: dict[str, Any] = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 16, "connections": 4}
 SHORT |= {"workloads": "get-user", "arms": "primary-only,replicas-round-robin", "rounds": 2, "duration_s": 1.2}

@@ -107,7 +107,9 @@ def test_virtual_users_back_off_while_refused_and_resume_when_the_node_is_back(v
     ("experiment", "options"),
     [
         ("read-scaling", {"arms": "replicas-round-robin", "policy": "least-in-flight", "interventions_s": 0}),
-        ("service", {"service_processes": 1, "step_s": 0, "comparison": "rounds"}),
+        pytest.param(
+            "service", {"service_processes": 1, "step_s": 0, "comparison": "rounds"}, marks=pytest.mark.before_release
+        ),
     ],
 )
 def test_run_fails_when_a_replica_dies_even_if_requests_avoid_that_replica(

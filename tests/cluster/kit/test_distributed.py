@@ -82,6 +82,7 @@ def test_shards_on_two_dask_workers_merge_into_one_run(
     assert len(run.table("ops")) == sum(block.requests for block in run.blocks)
 
 
+@pytest.mark.before_release
 @pytest.mark.long
 def test_load_of_a_dead_dask_worker_is_not_sent_again(own_cluster: Cluster, tmp_path: Path) -> None:
     distributed = pytest.importorskip("distributed")

@@ -54,6 +54,7 @@ def test_rounds_stop_at_the_target_precision_and_report_a_widened_interval(
     assert "get-user" not in progress, "progress shows the width of the interval, and no result"
 
 
+@pytest.mark.before_release
 def test_rounds_stop_at_the_time_limit_and_still_give_a_confidence_interval(cluster: Cluster) -> None:
     assert cluster.nodes
     run = recorded(within_percent=0, time_limit_s=1)

@@ -82,6 +82,7 @@ def test_turns_keep_their_connections_and_record_every_request_that_a_server_ran
     assert run.passed, run.problem
 
 
+@pytest.mark.before_release
 def test_default_run_interleaves_arms_records_all_metrics_and_skips_an_impossible_cpu_quota(steady):
     steady.never_skip_turns()
     run = labkit.run("read-scaling", **SMALL, duration_s=1.5, quota_cpus=64)

@@ -92,6 +92,7 @@ def test_turn_that_is_cut_off_keeps_earlier_turns_and_leaves_nothing_running(clu
     wait_until(lambda: not count_load_connections(cluster.primary()), 30, "the load's connections to close")
 
 
+@pytest.mark.before_release
 @on_linux
 @pytest.mark.usefixtures("cluster")
 def test_auto_records_its_number_and_compares_under_a_quota_with_one_generator(monkeypatch):

@@ -253,6 +253,7 @@ def test_a_replica_sends_no_password_to_a_program_on_the_port_of_its_dead_primar
             assert connection.recv(1000) == b""
 
 
+@pytest.mark.before_release
 @pytest.mark.skipif(not (POSTGRES_15 / "initdb").exists(), reason="no PostgreSQL 15")
 @pytest.mark.parametrize("has_socket", [True, False])
 def test_postgres_15_streams_through_the_socket_or_else_the_relay(
