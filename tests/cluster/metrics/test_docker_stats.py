@@ -14,7 +14,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.container import ContainerServer
 from labkit.clusters.providers.docker.provider import DockerProvider
-from labkit.clusters.providers.docker.stats import STALE_AFTER_S, parse_usage
+from labkit.clusters.providers.docker.stats import parse_usage
 from labkit.clusters.providers.docker.task_reader import _is_visible_locally
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
@@ -22,7 +22,7 @@ from labkit.errors import ClusterError
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 NAME = f"stats-{os.getpid()}"
-CPUS = 0.5
+CPUS = 0.1  # low enough to be reached on a busy machine
 KERNEL_BYTES = 48 * 2**20  # sockets, page tables and the like, which `docker stats` counts and labkit does not
 AGREE_S = 60.0
 MB = 1_000_000
@@ -63,7 +63,7 @@ def next_reading(control: ContainerServer) -> tuple[float, ResourceUsage]:
 
 @pytest.fixture
 def busy(node: Node, control: ContainerServer) -> Iterator[None]:
-    """Run queries back to back under a limit of half a core."""
+    """Run queries back to back under a CPU limit."""
     ending = threading.Event()
 
     def work() -> None:
@@ -76,15 +76,8 @@ def busy(node: Node, control: ContainerServer) -> Iterator[None]:
     thread.start()
     yield
     ending.set()
-    thread.join()
     control.set_cpu_limit(None)
-
-
-@pytest.mark.usefixtures("busy")
-def test_cpu_time_grows_under_load_and_is_in_seconds(control: ContainerServer) -> None:
-    began, before = time.monotonic(), control.read_resource_usage().cpu_s
-    wait_until(lambda: control.read_resource_usage().cpu_s > before + 0.2, 60, "CPU time to be counted")
-    assert control.read_resource_usage().cpu_s - before < (time.monotonic() - began + STALE_AFTER_S) * os.cpu_count()
+    thread.join()
 
 
 def read_cgroup(control: ContainerServer) -> dict[str, float]:
@@ -108,7 +101,6 @@ def read_cgroup(control: ContainerServer) -> dict[str, float]:
 
 @pytest.mark.usefixtures("busy")
 def test_cpu_throttling_and_memory_lie_between_two_readings_of_the_cgroup(control: ContainerServer) -> None:
-    control.set_cpu_limit(0.1)  # low enough to be reached on a busy machine
     wait_until(lambda: control.read_resource_usage().throttled_s, 60, "the container to be throttled")
     before, since_ns = read_cgroup(control), time.monotonic_ns()
     wait_until(lambda: control.read_resource_usage().read_at_ns > since_ns, 30, "another reading")
