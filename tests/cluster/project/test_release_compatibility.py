@@ -76,12 +76,14 @@ def clusters() -> Iterator[Path]:
         labkit.down(storing.CLUSTER, purge=True)
 
 
+OLDEST = "cc4d001"
+UNCHANGED_CLUSTER_FORMAT = ("0.4.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0", "0.13.0")
+"""The releases, except the newest, whose cluster has the same files, keys and settings as that of the one before."""
+MARKS = {OLDEST: pytest.mark.quick} | dict.fromkeys(UNCHANGED_CLUSTER_FORMAT, pytest.mark.before_release)
+
+
 @pytest.mark.parametrize(
-    "release",
-    [
-        pytest.param(release, id=release.name, marks=pytest.mark.quick if release.name == "cc4d001" else ())
-        for release in RELEASES
-    ],
+    "release", [pytest.param(release, id=release.name, marks=MARKS.get(release.name, ())) for release in RELEASES]
 )
 def test_cluster_stored_by_an_earlier_release_starts_and_fails_over(release: Path, clusters: Path) -> None:
     unpack(release, clusters)
