@@ -79,6 +79,7 @@ def test_throughput_search_ends_between_a_sustained_rate_and_a_failed_one(monkey
     assert search_findings.tabulate_main_metrics(run)["p99_ms"].iloc[0] <= 1000 * 1.05
 
 
+@pytest.mark.before_release
 @pytest.mark.usefixtures("lab_data", "steady")
 def test_rate_is_sustained_when_requests_take_longer_than_the_warm_up(monkeypatch: pytest.MonkeyPatch) -> None:
     sleep_in_every_request(monkeypatch, 0.7)

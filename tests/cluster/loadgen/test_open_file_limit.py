@@ -30,6 +30,7 @@ def _usual_limit() -> Iterator[None]:
 pytestmark = pytest.mark.usefixtures("_usual_limit")
 
 
+@pytest.mark.before_release
 def test_service_accepts_more_clients_than_the_inherited_limit(served: Cluster) -> None:
     with run_service(spec_for(served.replicas())) as service, contextlib.ExitStack() as cleanup:
         raise_open_file_limit()

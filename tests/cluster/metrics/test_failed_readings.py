@@ -180,6 +180,7 @@ def test_missing_cpu_time_is_neither_zero_nor_other_programs(lab, undisturbed, r
         assert TEXT in run.report().read_text()
 
 
+@pytest.mark.before_release
 def test_cpu_of_processes_is_not_measured_under_an_intel_python_on_apple_silicon(lab, monkeypatch):
     monkeypatch.setattr(procfs, "HAS_PROCFS", False)
     monkeypatch.setattr(platform, "machine", lambda: "x86_64")

@@ -95,6 +95,7 @@ def test_student_cannot_submit_the_runs_of_another_os_user_through_a_symlink(stu
     assert sum(path.stat().st_blocks for path in copied) < 1000
 
 
+@pytest.mark.before_release
 def test_grading_works_from_a_directory_that_the_student_cannot_read(student, tmp_path):
     data = student.home / "graded"
     shutil.copytree(paths.sample_runs_folder() / "failover", data / "runs" / "failover")

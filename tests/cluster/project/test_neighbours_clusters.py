@@ -80,6 +80,7 @@ def test_killed_server_restarts_on_a_new_port_and_leaves_no_shared_memory(make_c
     assert {str(first_pid), str(second_pid)}.isdisjoint(line.split()[4] for line in segments)
 
 
+@pytest.mark.before_release
 def test_uid_without_a_passwd_entry_starts_servers_or_gets_an_explanation(student: User) -> None:
     nameless = dataclasses.replace(student, uid=54321, gid=54321, home=student.home / "nameless")
     nameless.home.mkdir()

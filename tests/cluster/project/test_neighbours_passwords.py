@@ -42,7 +42,9 @@ while True:
 BEFORE_16 = Path("/usr/lib/postgresql/15/bin")
 
 
-@pytest.mark.parametrize("libpq", ["the usual one", "without require_auth"])
+@pytest.mark.parametrize(
+    "libpq", ["the usual one", pytest.param("without require_auth", marks=pytest.mark.before_release)]
+)
 def test_listener_on_the_port_of_a_dead_server_receives_no_password(
     libpq: str, neighbour: User, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -125,6 +125,7 @@ def test_backend_is_checked_and_loaded_with_a_quota(awkward: Project, capsys: py
     assert [node.control.cpu_limit() for node in nodes] == [None] * 3
 
 
+@pytest.mark.before_release
 @needs("k6")
 def test_requests_of_k6_are_recorded_with_the_samples(
     awkward: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
