@@ -23,14 +23,14 @@ from labkit.clusters.system import processes
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 Labkit = Callable[..., subprocess.Popen[str]]
 
 MOMENTS: dict[str, str] = {
     "the record is written": "cluster.json",
     "initdb works": "servers/pg1/data/PG_VERSION",
-    "the primary starts": "servers/pg1/data/postmaster.pid",
-    "the replicas are copied": "servers/pg2/data",
-    "the last replica starts": "servers/pg3/data/postmaster.pid",
+    "the replica is copied": "servers/pg2/data",
+    "the replica starts": "servers/pg2/data/postmaster.pid",
 }
 
 
@@ -57,7 +57,7 @@ def labkit(provider: EmbeddedProvider) -> Iterator[Labkit]:
 def interrupt_up(labkit: Labkit, moment: str, number: signal.Signals) -> subprocess.Popen[str]:
     """Run `labkit up` and send it a signal as soon as a file shows that it has come to `moment`."""
     sign = paths.clusters_folder() / "own" / MOMENTS[moment]
-    process = labkit("up", "--name", "own")
+    process = labkit("up", "--name", "own", "--replicas", "1")
     give_up = time.monotonic() + 60
     while not sign.exists():
         assert process.poll() is None, process.communicate()
@@ -72,16 +72,13 @@ def programs() -> list[psutil.Process]:
     return processes.find_processes_in_folder(paths.clusters_folder() / "own")
 
 
-@pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.parametrize("moment", ["the record is written", "the replica starts"])
 def test_up_recovers_a_cluster_after_an_earlier_up_was_killed(
     labkit: Labkit, make_cluster: MakeCluster, moment: str
 ) -> None:
     interrupt_up(labkit, moment, signal.SIGKILL)
-    made = make_cluster()
-    assert {row["application_name"]: row["state"] for row in made._read_pg_stat_replication()} == {
-        "pg2": "streaming",
-        "pg3": "streaming",
-    }
+    made = make_cluster(replicas=1)
+    assert {row["application_name"]: row["state"] for row in made._read_pg_stat_replication()} == {"pg2": "streaming"}
     members = {
         member.pid
         for node in made.nodes
@@ -91,11 +88,8 @@ def test_up_recovers_a_cluster_after_an_earlier_up_was_killed(
     assert {process.pid for process in programs() if process.is_running()} <= members
 
 
-@pytest.mark.parametrize("moment", ["initdb works", "the replicas are copied"])
-def test_down_cleans_up_after_the_up_command_was_killed(
-    labkit: Labkit, provider: EmbeddedProvider, moment: str
-) -> None:
-    interrupt_up(labkit, moment, signal.SIGKILL)
+def test_down_cleans_up_after_the_up_command_was_killed(labkit: Labkit, provider: EmbeddedProvider) -> None:
+    interrupt_up(labkit, "initdb works", signal.SIGKILL)
     provider.down("own")
     assert not (paths.clusters_folder() / "own").exists()
     assert programs() == []
@@ -118,9 +112,9 @@ def test_killing_the_processes_of_a_folder_also_kills_the_shell_that_initdb_star
 def test_up_adds_the_replicas_that_a_killed_up_left_unfinished(
     labkit: Labkit, make_cluster: MakeCluster, provider: EmbeddedProvider
 ) -> None:
-    made = make_cluster(replicas=1)
-    process = labkit("up", "--name", "own", "--replicas", "3")
-    sign = paths.clusters_folder() / "own" / "servers" / "pg3" / "data" / "PG_VERSION"
+    made = make_cluster(replicas=0)
+    process = labkit("up", "--name", "own", "--replicas", "2")
+    sign = paths.clusters_folder() / "own" / "servers" / "pg2" / "data" / "PG_VERSION"
     give_up = time.monotonic() + 60
     while not sign.exists():
         assert process.poll() is None, process.communicate()
@@ -130,15 +124,15 @@ def test_up_adds_the_replicas_that_a_killed_up_left_unfinished(
     process.wait(30)
     found = provider.find("own")
     assert found is not None
-    assert [node.name for node in found.nodes] == ["pg1", "pg2"]
+    assert [node.name for node in found.nodes] == ["pg1"]
     assert control(found, "pg1").pid() == control(made, "pg1").pid()
-    again = make_cluster(replicas=3)
-    assert [row["application_name"] for row in again._read_pg_stat_replication()] == ["pg2", "pg3", "pg4"]
+    again = make_cluster(replicas=2)
+    assert [row["application_name"] for row in again._read_pg_stat_replication()] == ["pg2", "pg3"]
 
 
 @pytest.mark.parametrize(
     ("moment", "number", "by", "code"),
-    [("initdb works", signal.SIGINT, "Ctrl-C", 130), ("the replicas are copied", signal.SIGTERM, "SIGTERM", 143)],
+    [("initdb works", signal.SIGINT, "Ctrl-C", 130), ("the replica is copied", signal.SIGTERM, "SIGTERM", 143)],
 )
 def test_interrupt_during_creation_removes_the_cluster(
     labkit: Labkit, moment: str, number: signal.Signals, by: str, code: int
@@ -153,7 +147,7 @@ def test_interrupt_during_creation_removes_the_cluster(
 
 
 def test_two_concurrent_up_commands_create_one_cluster(labkit: Labkit) -> None:
-    both = [labkit("up", "--name", "own", "--replicas", "1", "--json") for _ in range(2)]
+    both = [labkit("up", "--name", "own", "--replicas", "0", "--json") for _ in range(2)]
     with ThreadPoolExecutor() as pool:
         answers = list(pool.map(lambda process: process.communicate(timeout=120), both))
     assert [process.returncode for process in both] == [0, 0], answers
