@@ -51,6 +51,11 @@ def test_roles_and_lag_are_queried_from_attached_servers(attached: Cluster) -> N
     assert [(lag.name, lag.state) for lag in attached.lag()] == [("pg2", "streaming"), ("pg3", "streaming")]
 
 
+def test_attached_servers_are_accepted_in_any_number(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LABKIT_ATTACH", uri(owned, "pg1"))
+    assert labkit.up(provider="attach").roles() == {"pg1": "primary"}
+
+
 def test_server_order_is_irrelevant_and_lag_is_matched_by_application_name(
     owned: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -73,7 +78,7 @@ def test_seeding_reaches_every_server_and_is_idempotent(attached: Cluster) -> No
 
 
 def run_read_scaling(**parameters: object) -> Run:
-    quick = {"users": 1000, "vus": 8, "connections": 2, "duration_s": 1, "rounds": 2, "warmup_s": 0}
+    quick = {"users": 1000, "vus": 8, "connections": 2, "duration_s": 1, "rounds": 1, "warmup_s": 0}
     quick |= {"sample_interval_s": 0.2, "workloads": "get-user", "provider": "attach"}
     quick |= {"repeat_disturbed": 0, "interventions_s": 0}
     return labkit.read_scaling(labkit.ReadScaling.build(quick | parameters))
@@ -118,7 +123,6 @@ def test_read_load_on_attached_servers_lists_the_metrics_that_cannot_be_measured
     assert not [path for path in kept if PASSWORD.encode() in path.read_bytes()]
 
 
-@pytest.mark.usefixtures("steady")
 def test_replicas_with_the_same_application_name_have_no_lag_metric(owned: Cluster, attached: Cluster) -> None:
     """`walreceiver` is PostgreSQL's default application_name."""
     assert attached.nodes
@@ -135,7 +139,7 @@ def test_replicas_with_the_same_application_name_have_no_lag_metric(owned: Clust
         )
         found = AttachProvider().up(ClusterSpec())
         assert [(lag.state, lag.lag_bytes) for lag in found.lag()] == [("streaming", None)] * 2
-        run = run_read_scaling(rounds=1)
+        run = labkit.load_test(found, "SELECT 1", rate=20, duration_s=0.5, warmup_s=0)
         for name in ("pg2", "pg3"):
             assert "application_name" in run.record.not_measured[name]["lag_bytes"]
         assert "lag_bytes" not in run.record.not_measured["pg1"]
@@ -162,6 +166,18 @@ def test_operations_that_would_change_attached_servers_are_refused(attached: Clu
         lambda: FailoverSteps(attached, attached.node("pg1")),
     ):
         with pytest.raises(ClusterError, match=r"(pg1|pg2|lab) is attached"):
+            refused()
+    for refused in (
+        lambda: attached.delay(replica, 1),
+        lambda: attached.partition(replica),
+        lambda: attached.rejoin(replica),
+        lambda: replica.configure({"work_mem": "5MB"}, restart=True),
+        attached.failover,
+        attached.switchover,
+        lambda: attached.synchronous(wait=False),
+        replica.kill,
+    ):
+        with pytest.raises(ClusterError, match="attached"):
             refused()
     for capability in (Killable, CpuLimitable, Isolatable, SupportsUsageMetrics, SupportsOfflineFileAccess):
         assert not isinstance(replica.control, capability)

@@ -13,7 +13,6 @@ from labkit.cli.cluster_status import read_cluster_status
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.replication import sync_replication
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
@@ -46,12 +45,15 @@ def test_failed_configure_names_every_problem_and_changes_nothing(cluster: Clust
     for settings in ({"session_preload_libraries": ["no_such_library"]}, {"max_connections": 20}):
         with pytest.raises(ClusterError, match=r"no_such_library|max_connections = \d+"):
             node.configure({"work_mem": "1MB", **settings}, restart="max_connections" in settings)
+    with pytest.raises(ClusterError, match="hot_standby"):
+        node.configure({"hot_standby": False}, restart=True)
     with pytest.raises(BadInput):
         node.configure("work_mem = 1MB")
     wait_until(lambda: read_state(node) == before, 20, "the earlier settings")
     assert node.sql("SELECT pg_postmaster_start_time()").iloc[0, 0] == started
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_python_values_interrupts_and_overriding_files(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -85,22 +87,7 @@ def test_python_values_interrupts_and_overriding_files(
     assert read_state(node) == before
 
 
-def test_interrupted_synchronous_restores_the_settings(
-    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster = make_cluster(replicas=1)
-    names = ["synchronous_standby_names", "synchronous_commit"]
-    before = [node.settings(names) for node in cluster.nodes]
-
-    def interrupt(*_: object) -> None:
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(sync_replication, "wait_until_enforced", interrupt)
-    with pytest.raises(KeyboardInterrupt):
-        cluster.synchronous("ANY", 1)
-    wait_until(lambda: [node.settings(names) for node in cluster.nodes] == before, 20, "the earlier settings")
-
-
+@pytest.mark.usefixtures("small_clusters")
 def test_replay_paused_by_configure_is_reported_with_its_cause(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1)
     primary, replica = cluster.nodes
@@ -127,6 +114,7 @@ def test_replay_paused_by_configure_is_reported_with_its_cause(make_cluster: Mak
     assert replica.settings(original) == original
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_seed_skips_delayed_and_paused_replicas(own_cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     _, delayed, paused = own_cluster.nodes
     delayed.configure({"recovery_min_apply_delay": "1h"})
@@ -162,13 +150,3 @@ def test_users_are_accepted_by_role_name_and_unknown_ones_are_refused(cluster: C
     for method in (node.conninfo, node._own_conninfo, node.url_for, node.connect):
         with pytest.raises(BadInput, match="app, admin, replication"):
             method("postgres")
-
-
-def test_tutorial_settings_that_would_hang_get_their_cause_at_once(make_cluster: MakeCluster) -> None:
-    primary, replica = make_cluster(replicas=1).nodes
-    with pytest.raises(ClusterError, match="hot_standby"):
-        replica.configure({"hot_standby": False}, restart=True)
-    with warnings.catch_warnings(action="error"):
-        primary.configure({"synchronous_standby_names": "FIRST 1 (standby1, PG2)"})
-    with pytest.warns(UserWarning, match=r"standby1.*pg2"):
-        primary.configure({"synchronous_standby_names": "standby1"})

@@ -151,17 +151,8 @@ def test_health_check_fails_when_recovery_state_contradicts_standby_signal(conta
     assert containers.node("pg2").role() == "replica"
 
 
-def test_health_checks_are_rare_and_existing_containers_keep_their_interval(containers: Cluster) -> None:
+def test_health_checks_are_rare(containers: Cluster) -> None:
     assert server(containers, "pg1").container().attrs["Config"]["Healthcheck"]["Interval"] == 300 * 10**9
-    spec = ClusterSpec(name=f"{NAME}-checked", replicas=0)
-    try:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("LABKIT_HEALTH_INTERVAL", "5s")  # the default of docker-compose.yaml
-            created = server(DockerProvider().up(spec), "pg1").container()
-        assert created.attrs["Config"]["Healthcheck"]["Interval"] == 5 * 10**9
-        assert server(DockerProvider().up(spec), "pg1").container().id == created.id
-    finally:
-        DockerProvider().down(spec.name, purge=True)
 
 
 def test_container_file_reads_and_directory_listings_are_not_served_from_a_stale_cache(containers: Cluster) -> None:
@@ -186,22 +177,29 @@ def test_last_use_of_a_cluster_includes_a_stop_that_labkit_did_not_make(containe
         containers.wait_streaming(60)
 
 
-def test_a_removed_container_is_noticed_and_recreated_on_its_data(containers: Cluster) -> None:
+def test_a_removed_container_is_noticed_and_recreated_with_its_data_and_image(
+    containers: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     docker("rm", "--force", f"{NAME}-pg2")
     with pytest.raises(ClusterError, match=r"pg2: .*gone.*labkit\.up"):
         containers.node("pg2").control.start()
-    again = DockerProvider().up(ClusterSpec(name=NAME, replicas=1))
-    assert again.roles() == {"pg1": "primary", "pg2": "replica"}
+    monkeypatch.delenv(IMAGE_VARIABLE, raising=False)
+    again = up_down.up(NAME, provider="docker")
+    assert (again.roles(), again.binaries) == ({"pg1": "primary", "pg2": "replica"}, containers.binaries)
     assert containers.node("pg2").control.running(), "the earlier object finds the new container"
     containers.nodes[:] = again.nodes
 
 
-def test_run_refuses_to_take_ownership_of_user_volumes_whose_containers_were_removed() -> None:
-    """As after `docker compose down`."""
+def test_users_containers_keep_their_health_interval_and_a_run_does_not_take_their_volumes() -> None:
     name = f"{NAME}-kept"
     try:
-        DockerProvider().up(ClusterSpec(name=name, replicas=0))
-        docker("rm", "--force", f"{name}-pg1")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("LABKIT_HEALTH_INTERVAL", "5s")  # the default of docker-compose.yaml
+            created = server(DockerProvider().up(ClusterSpec(name=name, replicas=0)), "pg1").container()
+        assert created.attrs["Config"]["Healthcheck"]["Interval"] == 5 * 10**9
+        assert server(DockerProvider().up(ClusterSpec(name=name, replicas=0)), "pg1").container().id == created.id
+
+        docker("rm", "--force", f"{name}-pg1")  # as `docker compose down` does
         with (
             pytest.raises(ClusterError, match="data of yours"),
             disposable_clusters.lease_disposable_clusters("docker", "run", name),

@@ -39,6 +39,8 @@ def test_new_cluster_has_a_unique_identifier_and_passwords_and_is_fsynced(
         with node.session() as connection:
             identifiers.append(connection.execute("SELECT system_identifier FROM pg_control_system()").fetchone())
     assert identifiers[0] == identifiers[1] != identifiers[2]
+    verifiers = made.primary().sql("SELECT split_part(rolpassword, ':', 1) AS kind FROM pg_authid WHERE rolcanlogin")
+    assert set(verifiers.kind) == {"SCRAM-SHA-256$4096"}, "JDBC requires 4096 iterations"
     ours, theirs = (set(state.read_passwords(paths.clusters_folder(), each.name).values()) for each in (made, other))
     assert not ours & theirs
     for node in made.nodes:
@@ -111,6 +113,7 @@ def test_servers_listen_on_loopback_only_and_do_not_run_as_root(cluster: Cluster
         assert process.uids().effective != 0
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_up_starts_stopped_nodes_and_adds_replicas_but_never_removes_any(make_cluster: MakeCluster) -> None:
     first = make_cluster(replicas=1)
     first.node("pg2").control.stop()
@@ -125,6 +128,7 @@ def test_up_starts_stopped_nodes_and_adds_replicas_but_never_removes_any(make_cl
     assert None not in pids(more)
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_invalid_settings_leave_the_cluster_unchanged(make_cluster: MakeCluster) -> None:
     made = make_cluster(replicas=1)
     before = pids(made)
@@ -155,6 +159,7 @@ def test_base_port_assigns_consecutive_ports(make_cluster: MakeCluster) -> None:
     assert [node.port for node in make_cluster(base_port=base).nodes] == [base, base + 1, base + 2]
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_data_of_another_major_version_is_refused(make_cluster: MakeCluster, provider: EmbeddedProvider) -> None:
     made = make_cluster(replicas=0)
     provider.down("own")
@@ -164,17 +169,20 @@ def test_data_of_another_major_version_is_refused(make_cluster: MakeCluster, pro
         make_cluster(replicas=0)
 
 
-def test_up_refuses_to_start_a_second_node_with_primary_data(own_cluster: Cluster, make_cluster: MakeCluster) -> None:
-    own_cluster.node("pg1").control.stop()
-    own_cluster.node("pg2").promote(20)
+@pytest.mark.usefixtures("small_clusters")
+def test_up_refuses_to_start_a_second_node_with_primary_data(make_cluster: MakeCluster) -> None:
+    made = make_cluster(replicas=1)
+    made.node("pg1").control.stop()
+    made.node("pg2").promote(20)
     with pytest.raises(ClusterError, match=r"pg1 and pg2.*primary's data") as refused:
-        make_cluster()
+        make_cluster(replicas=1)
     (remedy,) = refused.value.remedies
     assert (remedy.verb, remedy.arguments["node"]) == ("rejoin", "pg1")
-    assert own_cluster._find_non_replicating_nodes()["pg1"].remedy == remedy, "status says the same"
-    assert own_cluster.node("pg1").control.running() is False
+    assert made._find_non_replicating_nodes()["pg1"].remedy == remedy, "status says the same"
+    assert made.node("pg1").control.running() is False
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_a_second_up_waits_for_the_first(make_cluster: MakeCluster, provider: EmbeddedProvider) -> None:
     provider.lock_deadline_s = 0.2
     with (
@@ -185,10 +193,11 @@ def test_a_second_up_waits_for_the_first(make_cluster: MakeCluster, provider: Em
     assert make_cluster(replicas=0).name == "own"
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_damaged_cluster_json_is_an_error_but_purge_still_works(
     make_cluster: MakeCluster, provider: EmbeddedProvider
 ) -> None:
-    made = make_cluster(replicas=1)
+    made = make_cluster(replicas=0)
     before = pids(made)
     (paths.clusters_folder() / "own" / "cluster.json").write_text("{", encoding="utf-8")
     for attempt in (make_cluster, lambda: provider.find("own"), lambda: provider.down("own")):
@@ -216,6 +225,7 @@ def shared_memory(pid: int) -> list[Path]:
     return [Path(path) for path in mapped if path.startswith("/dev/shm/PostgreSQL.")]
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_purge_leaves_neither_files_nor_processes(make_cluster: MakeCluster, provider: EmbeddedProvider) -> None:
     made = make_cluster(replicas=1)
     servers = Path(json.loads((paths.clusters_folder() / "own" / "cluster.json").read_text("utf-8"))["servers"])

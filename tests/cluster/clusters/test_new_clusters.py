@@ -1,7 +1,5 @@
 """New clusters fold the case of all letters, sort in byte order, and let `node.url` create tables."""
 
-from pathlib import Path
-
 import pytest
 from fixtures.clusters import MakeCluster
 from fixtures.new_cluster_checks import check_folds_case_and_sorts_bytes, check_url_creates_tables
@@ -10,16 +8,7 @@ import labkit
 from labkit.clusters.providers.embedded import creation
 from labkit.loadgen.workloads.search_users import SearchUsersWorkload
 
-POSTGRES_15 = Path("/usr/lib/postgresql/15/bin")
-
-
-@pytest.mark.skipif(not (POSTGRES_15 / "initdb").exists(), reason="no PostgreSQL 15")
-def test_postgres_15_takes_the_first_locale_that_exists(
-    initdb_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("LABKIT_PG_BIN", str(POSTGRES_15))
-    monkeypatch.setattr(creation, "CTYPE_LOCALES", ("xx_XX.UTF-8", *creation.CTYPE_LOCALES))
-    check_folds_case_and_sorts_bytes(initdb_cluster(replicas=0, settings={"fsync": "off"}).primary())
+pytestmark = pytest.mark.usefixtures("small_clusters")
 
 
 def test_machine_without_a_utf8_locale_gets_a_cluster(

@@ -16,6 +16,8 @@ from labkit.failover import rejoining
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
 from labkit.managers.failure_detector import FailureDetector
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 
 def test_each_user_connects_with_its_role_database_and_application_name(cluster: Cluster) -> None:
     node = cluster.primary()
@@ -58,7 +60,9 @@ def test_lsn_reports_write_receive_and_replay_positions(cluster: Cluster) -> Non
 
 def test_catching_up_includes_commits_that_are_not_yet_flushed(make_cluster: MakeCluster) -> None:
     # A sleepy WAL writer leaves asynchronous commits in memory, beyond what the server reports as written.
-    made = make_cluster(replicas=1, settings={"synchronous_commit": "off", "wal_writer_delay": "10s"})
+    made = make_cluster(replicas=1)
+    made.primary().configure({"synchronous_commit": "off", "wal_writer_delay": "10s"})
+    wait_until(lambda: made.primary().settings("wal_writer_delay") == {"wal_writer_delay": "10s"}, 20, "the reload")
     with made.primary().connect() as writer, made.node("pg2").connect() as reader:
         writer.execute("CREATE TABLE counted (id int)")
         for number in range(1, 21):
@@ -169,12 +173,6 @@ def test_error_for_a_broken_connection_names_the_node(cluster: Cluster) -> None:
     with pytest.raises(ClusterError, match="pg2: terminating connection"):  # noqa: SIM117
         with cluster.node("pg2").session() as connection:
             connection.execute("SELECT pg_terminate_backend(pg_backend_pid())")
-
-
-def test_scram_passwords_use_the_4096_iterations_that_jdbc_requires(initdb_cluster: MakeCluster) -> None:
-    with initdb_cluster(replicas=0).primary().session() as connection:
-        kept = connection.execute("SELECT split_part(rolpassword, ':', 1) FROM pg_authid WHERE rolcanlogin").fetchall()
-    assert set(kept) == {("SCRAM-SHA-256$4096",)}
 
 
 def test_asyncpg_connection_accepts_libpq_keywords(cluster: Cluster) -> None:

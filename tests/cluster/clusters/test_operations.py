@@ -45,11 +45,7 @@ def test_rows_survive_partition_failover_rejoin_and_switchover(own_cluster):
     assert [rows(node) for node in cluster.nodes] == [2, 2, 2]
 
 
-def test_synchronous_method_accepts_mode_strings_such_as_any_1_and_async(own_cluster):
-    assert set(own_cluster.synchronous("ANY 1").values()) == {"quorum"}
-    assert set(own_cluster.synchronous("async").values()) == {"async"}
-
-
+@pytest.mark.usefixtures("small_clusters")
 def test_injected_network_delay_survives_a_restart_but_not_down_and_up(own_cluster):
     primary, stopped, _ = own_cluster.nodes
     own_cluster.synchronous("ANY", 2)
@@ -75,19 +71,3 @@ def test_injected_network_delay_survives_a_restart_but_not_down_and_up(own_clust
 def test_delay_rejects_negative_and_non_numeric_values(cluster, delay_ms):
     with pytest.raises(BadInput, match="delay_ms"):
         cluster.delay("pg2", delay_ms)
-
-
-def test_attached_servers_refuse_cluster_operations(attached):
-    node = attached.replicas()[0]
-    for operation in (
-        lambda: attached.delay(node, 1),
-        lambda: attached.partition(node),
-        lambda: attached.rejoin(node),
-        lambda: node.configure({"work_mem": "5MB"}, restart=True),
-        attached.failover,
-        attached.switchover,
-        lambda: attached.synchronous(wait=False),
-        node.kill,
-    ):
-        with pytest.raises(ClusterError, match="attached"):
-            operation()

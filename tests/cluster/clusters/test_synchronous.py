@@ -1,12 +1,15 @@
 """`Cluster.synchronous` on real servers: the primary applies the requested replication setting."""
 
+import warnings
 from collections.abc import Iterator
 
 import pytest
 
 from labkit.clusters import fault_injection
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.replication import sync_replication
 from labkit.clusters.replication.sync_replication import read_logged_sync_standbys
+from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, WaitTimeout
 
 
@@ -32,11 +35,32 @@ def test_each_replication_mode_change_is_reflected_in_sync_state(replicated: Clu
     assert replicated.synchronous("off", level="local", deadline_s=15) == {"pg2": "async", "pg3": "async"}
 
 
-def test_changing_the_replication_mode_keeps_the_default_synchronous_commit(replicated: Cluster) -> None:
+def test_mode_strings_are_accepted_and_keep_the_default_synchronous_commit(replicated: Cluster) -> None:
     before = [node.settings(["synchronous_commit"]) for node in replicated.nodes]
-    for mode in ("ANY 1", "off"):
-        replicated.synchronous(mode)
+    for mode, state in (("ANY 1", "quorum"), ("async", "async"), ("off", "async")):
+        assert set(replicated.synchronous(mode).values()) == {state}
         assert [node.settings(["synchronous_commit"]) for node in replicated.nodes] == before
+
+
+def test_interrupted_synchronous_restores_the_settings(replicated: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = ["synchronous_standby_names", "synchronous_commit"]
+    before = [node.settings(names) for node in replicated.nodes]
+
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(sync_replication, "wait_until_enforced", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        replicated.synchronous("ANY", 1)
+    wait_until(lambda: [node.settings(names) for node in replicated.nodes] == before, 20, "the earlier settings")
+
+
+def test_configure_warns_of_standby_names_that_would_make_commits_hang(replicated: Cluster) -> None:
+    primary = replicated.primary()
+    with warnings.catch_warnings(action="error"):
+        primary.configure({"synchronous_standby_names": "FIRST 1 (standby1, PG2)"})
+    with pytest.warns(UserWarning, match=r"standby1.*pg2"):
+        primary.configure({"synchronous_standby_names": "standby1"})
 
 
 @pytest.mark.parametrize("k", [True, 1.5, "2"])
@@ -45,7 +69,8 @@ def test_number_of_synchronous_standbys_must_be_an_integer(replicated: Cluster, 
         replicated.synchronous("ANY", k)  # type: ignore[arg-type]
 
 
-def test_stopped_replica_is_not_counted_and_a_quorum_that_needs_it_is_refused(own_cluster: Cluster) -> None:
+@pytest.mark.usefixtures("small_clusters")
+def test_quorum_that_needs_a_stopped_or_non_streaming_replica_is_refused(own_cluster: Cluster) -> None:
     cluster = own_cluster
     cluster.node("pg3").control.stop("fast")
     assert cluster.synchronous("ANY", 1, "on", deadline_s=15) == {"pg2": "quorum"}
@@ -59,9 +84,8 @@ def test_stopped_replica_is_not_counted_and_a_quorum_that_needs_it_is_refused(ow
     cluster.wait_streaming(20)
     assert cluster.synchronous("FIRST", 2, "on", deadline_s=15) == {"pg2": "sync", "pg3": "sync"}
 
-
-def test_setting_is_restored_if_a_required_replica_does_not_stream(own_cluster: Cluster) -> None:
-    fault_injection.stop_wal_receiver(own_cluster.node("pg3"))
+    cluster.synchronous("off", deadline_s=15)
+    fault_injection.stop_wal_receiver(cluster.node("pg3"))
     with pytest.raises(WaitTimeout, match=r"sync_state.*restored"):
-        own_cluster.synchronous("ANY", 2, "on", deadline_s=1)
-    assert standby_names(own_cluster) == ""
+        cluster.synchronous("ANY", 2, "on", deadline_s=1)
+    assert standby_names(cluster) == ""

@@ -7,13 +7,12 @@ import pytest
 from fixtures.clusters import MakeCluster
 from fixtures.command_line import invoke
 from fixtures.each_provider import docker_before_release
-from fixtures.optional_programs import needs
-from psycopg.conninfo import conninfo_to_dict
 
 import labkit
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.docker.provider import IMAGE_VARIABLE
 from labkit.clusters.providers.interface import Provider
+
+pytestmark = pytest.mark.usefixtures("small_clusters")
 
 
 def list_names(cluster: Cluster) -> list[str]:
@@ -55,22 +54,3 @@ def test_a_manager_adopts_and_restarts_a_cluster_with_its_nodes(make_cluster: Ma
     assert list_names(labkit.up(name, manager="labkit")) == ["pg1", "pg2"]
     labkit.down(name)
     assert list_names(labkit.up(name)) == ["pg1", "pg2"]
-
-
-def test_attached_servers_are_accepted_in_any_number(
-    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    keywords = conninfo_to_dict(make_cluster(replicas=0).primary().conninfo())
-    monkeypatch.setenv("LABKIT_ATTACH", "postgresql://{user}:{password}@{host}:{port}/{dbname}".format_map(keywords))
-    assert labkit.up(provider="attach").roles() == {"pg1": "primary"}
-
-
-@pytest.mark.parametrize("each_provider", [pytest.param("docker", marks=needs("docker"))], indirect=True)
-def test_a_docker_cluster_keeps_its_image_and_the_nodes_that_only_have_a_volume(
-    each_provider: Provider, make_each: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster = make_each(replicas=1)
-    cluster.node("pg2").control.container().remove(force=True)
-    monkeypatch.delenv(IMAGE_VARIABLE, raising=False)
-    again = labkit.up(cluster.name, provider=each_provider.name)
-    assert (again.roles(), again.binaries) == ({"pg1": "primary", "pg2": "replica"}, cluster.binaries)

@@ -4,7 +4,9 @@ from pathlib import Path
 
 import pytest
 from fixtures.clusters import MakeCluster
+from fixtures.new_cluster_checks import check_folds_case_and_sorts_bytes
 
+from labkit.clusters.providers.embedded import creation
 from labkit.clusters.system import binaries
 from labkit.errors import ClusterError
 
@@ -26,7 +28,9 @@ def test_each_installed_version_fails_over_and_rejects_binaries_of_another_major
 ) -> None:
     monkeypatch.setenv("LABKIT_PG_BIN", str(folder))
     version = binaries.read_postgres_version(folder)
-    made = make_cluster()
+    monkeypatch.setattr(creation, "CTYPE_LOCALES", ("xx_XX.UTF-8", *creation.CTYPE_LOCALES))  # a missing one is skipped
+    made = make_cluster(settings={"fsync": "off"})
+    check_folds_case_and_sorts_bytes(made.primary())
     assert made.version == version
     assert made.binaries == str(folder)
     with made.primary().connect() as connection:
