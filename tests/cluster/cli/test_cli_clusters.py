@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fixtures.clusters import data_in, from_scratch
 from fixtures.command_line import invoke, shell
 
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
@@ -69,10 +70,11 @@ def test_bad_usage_prints_an_error_and_exits_with_code_2(words: tuple[str, ...],
 
 @pytest.mark.usefixtures("lab_data")
 def test_missing_binaries_are_listed_with_exit_code_2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    done = shell("up", "--name", "own", LABKIT_PG_BIN=str(tmp_path))
-    assert done.returncode == 2
-    assert "postgres, initdb, pg_basebackup" in done.stderr
     monkeypatch.setenv("LABKIT_PG_BIN", str(tmp_path))
+    with from_scratch():
+        done = invoke("up", "--name", "own")
+    assert done.exit_code == 2
+    assert "postgres, initdb, pg_basebackup" in done.stderr
     doctor = invoke("doctor", "--json")
     assert doctor.exit_code == 2
     binaries = next(check for check in json.loads(doctor.stdout) if check["name"] == "binaries")
@@ -119,10 +121,11 @@ def test_up_on_a_small_disk_reports_needed_and_free_space(lab_data: Path) -> Non
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "none", small], check=False).returncode:
         pytest.skip("mounting a small file system needs root")
     try:
-        done = shell("up", LABKIT_DATA=str(small))
+        with data_in(small), from_scratch():
+            done = invoke("up")
         left = [path.name for path in (small / "clusters").iterdir()]
     finally:
         subprocess.run(["umount", small], check=True)
-    assert done.returncode == 2
+    assert done.exit_code == 2
     assert all(part in done.stderr for part in ("600 MB needed", "8 MB free", str(small))), done.stderr
     assert left == [".lab.lock"]

@@ -68,8 +68,7 @@ def test_terminal_escapes_in_a_server_log_are_escaped(labkit: Command, each_clus
 
 def test_psql_queries_the_node_and_propagates_its_exit_code(each_cluster: Cluster) -> None:
     psql = ("psql", "--name", each_cluster.name, "pg2", "-XAtc")
-    asked = shell(*psql, "SELECT pg_is_in_recovery(), current_setting('cluster_name')")
-    assert asked.stdout == "t|pg2\n", asked.stderr
+    asked = shell(*psql, "SELECT pg_is_in_recovery(), current_setting('cluster_name')", "-c", "SELECT nonsense")
+    assert (asked.stdout, asked.returncode) == ("t|pg2\n", 1), asked.stderr
     other_database = shell(*psql, "SELECT current_database(), current_setting('cluster_name')", "-d", "template1")
-    assert other_database.stdout == "template1|pg2\n", other_database.stderr
-    assert shell(*psql, "SELECT nonsense").returncode == 1
+    assert (other_database.stdout, other_database.returncode) == ("template1|pg2\n", 0), other_database.stderr

@@ -24,7 +24,7 @@ from labkit.kit import up_down
 from labkit.kit.measuring import run_setup
 from labkit.results.store import RunStore
 
-pytestmark = pytest.mark.usefixtures("provider")
+pytestmark = pytest.mark.usefixtures("provider", "small_clusters")
 JOB = labkit.Failover.build({"cluster": "night", "replicas": 1, "mode": "async"})
 SPLITS = f"""
 import labkit, time

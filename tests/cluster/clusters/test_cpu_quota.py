@@ -16,6 +16,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the quota needs /proc")
+NAME = "quota"
 
 
 @contextlib.contextmanager
@@ -56,9 +57,17 @@ def runs_freely(pid):
     return True
 
 
+@pytest.fixture(scope="module")
+def shared_node(lab_data):
+    assert lab_data
+    yield labkit.up(NAME, replicas=0).primary()
+    labkit.down(NAME, purge=True)
+
+
 @pytest.fixture
-def node(make_cluster):
-    return make_cluster(replicas=0).primary()
+def node(shared_node):
+    yield shared_node
+    shared_node.limit_cpu(None)
 
 
 def test_a_busy_server_is_throttled_until_the_quota_is_lifted(node):
@@ -76,7 +85,7 @@ def test_a_busy_server_is_throttled_until_the_quota_is_lifted(node):
 
 @pytest.mark.parametrize("victims", ["labkit", "throttle", "labkit and throttle"])
 def test_no_server_stays_stopped_after_sigkill(node, victims):
-    program = "import labkit; labkit.up('own', replicas=0).primary().limit_cpu(0.01); print(flush=True); input()"
+    program = f"import labkit; labkit.up({NAME!r}, replicas=0).primary().limit_cpu(0.01); print(flush=True); input()"
     command = [sys.executable, "-c", program]
     with kept_busy(node) as backend, subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as lab:
         try:
@@ -117,13 +126,12 @@ def test_the_quota_outlasts_a_restart_and_ends_with_the_cluster(node):
     node.start()
     with kept_busy(node) as backend:
         wait_until(lambda: is_stopped(backend), 30, "the backend to be throttled")
-    labkit.down("own")
+    labkit.down(NAME)
     assert not throttles()
-    assert labkit.up("own", replicas=0).primary().control.cpu_limit() is None
+    assert labkit.up(NAME, replicas=0).primary().control.cpu_limit() is None
 
 
-def test_invalid_cpu_quota_is_refused(cluster):
-    node = cluster.primary()
+def test_invalid_cpu_quota_is_refused(node):
     for cpus in (0, -1, "0.25", float("nan")):
         with pytest.raises(BadInput, match="cpus"):
             node.limit_cpu(cpus)

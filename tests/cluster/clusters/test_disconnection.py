@@ -22,16 +22,35 @@ def count_rows(node):
     return len(node.sql("SELECT n FROM marks"))
 
 
-@pytest.fixture
-def trio(own_cluster):
-    """Return a cluster with an empty table, in which pg2 uses a slot and pg3 uses none."""
-    pg1, _, pg3 = own_cluster.nodes
+def prepare(cluster):
+    """Give a cluster an empty table, and let pg2 use a slot and pg3 none."""
+    pg1, _, pg3 = cluster.nodes
     pg3.configure({"primary_slot_name": None})
     drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = 'pg3' AND NOT active"
     wait_until(lambda: len(pg1.sql(drop)), 30, "the slot to be dropped")
     pg1.sql("CREATE TABLE marks (n int)")
-    own_cluster.wait_for_catchup()
-    return own_cluster
+    cluster.wait_for_catchup()
+    return cluster
+
+
+@pytest.fixture
+def own_trio(small_clusters, make_cluster):
+    del small_clusters
+    return prepare(make_cluster())
+
+
+@pytest.fixture(scope="module")
+def shared_trio(module_cluster):
+    return prepare(module_cluster)
+
+
+@pytest.fixture
+def trio(shared_trio):
+    """Return the module's cluster with an empty table. Each test leaves pg1 the primary, and its replicas connected."""
+    shared_trio.wait_streaming()
+    shared_trio.primary().sql("DELETE FROM marks")
+    shared_trio.wait_for_catchup()
+    return shared_trio
 
 
 def test_replicas_miss_rows_and_get_them_after_checkpoints(trio):
@@ -56,13 +75,13 @@ def test_replicas_miss_rows_and_get_them_after_checkpoints(trio):
     assert operations == ["disconnect pg2", "disconnect pg3", "reconnect pg2", "reconnect pg3"]
     assert list_slots(pg1) == ["pg2"]
     assert [node.settings(["primary_slot_name"])["primary_slot_name"] for node in (pg2, pg3)] == ["pg2", ""]
+    pg1.configure({"wal_keep_size": None})
 
 
 def test_repeated_reconnect_finishes_an_interrupted_one(trio):
     pg1, pg2, pg3 = trio.nodes
     steps = ["restore_slot_setting", "sql.reload_configuration", "wait_until", "_wait_for_missed_wal", "sql.drop_slot"]
     for replica, step in [(pg2, "wait_until"), *((pg3, step) for step in steps)]:
-        replica.configure({"wal_retrieve_retry_interval": "100ms"})
         replica.disconnect()
         pg1.sql("INSERT INTO marks VALUES (1)")
         missed_lsn = pg1.lsn().flushed
@@ -76,7 +95,6 @@ def test_repeated_reconnect_finishes_an_interrupted_one(trio):
 
 def test_slot_on_a_dead_primary_is_dropped_when_it_returns(trio):
     pg1, _, pg3 = trio.nodes
-    pg3.configure({"wal_retrieve_retry_interval": "100ms"})
     pg3.disconnect()
     pg1.sql("INSERT INTO marks VALUES (1)")
     pg1.kill()
@@ -99,6 +117,7 @@ def test_refusals_change_nothing(trio):
         with pytest.raises(Declined, match=cause):
             node.disconnect()
     assert not disconnection.describe_leftovers(trio.nodes)
+    pg1.sql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name LIKE 's%'")
 
 
 def test_paused_replica_stops_receiving_and_rejoin_reconnects_it(trio):
@@ -113,9 +132,9 @@ def test_paused_replica_stops_receiving_and_rejoin_reconnects_it(trio):
 
 
 @pytest.mark.parametrize(("mode", "fault"), [("async", "pause"), ("ANY 1", "kill")])
-def test_failover_reconnects_and_loses_rows_only_without_a_quorum(trio, mode, fault):
-    pg1, pg2, pg3 = trio.nodes
-    trio.synchronous(mode)
+def test_failover_reconnects_and_loses_rows_only_without_a_quorum(own_trio, mode, fault):
+    pg1, pg2, pg3 = own_trio.nodes
+    own_trio.synchronous(mode)
     is_async = mode == "async"
     for replica in (pg2, pg3) if is_async else (pg3,):
         replica.disconnect()
@@ -123,42 +142,43 @@ def test_failover_reconnects_and_loses_rows_only_without_a_quorum(trio, mode, fa
     pg1.inject(fault)
     if not is_async:
         with pytest.raises(Refused):
-            trio.failover(pg3)
+            own_trio.failover(pg3)
         assert disconnection.is_disconnected(pg3)
-    new = trio.failover(accept_data_loss=is_async)
-    trio.wait_for_catchup()
+    new = own_trio.failover(accept_data_loss=is_async)
+    own_trio.wait_for_catchup()
     assert count_rows(pg2) == count_rows(pg3) == (0 if is_async else 1)
-    assert bool(trio.lost_commits) == is_async
+    assert bool(own_trio.lost_commits) == is_async
     assert new.settings(["primary_slot_name"]) == {"primary_slot_name": ""}
     pg1.start()
-    assert not disconnection.describe_leftovers(trio.nodes)
+    assert not disconnection.describe_leftovers(own_trio.nodes)
 
 
-def test_repoint_and_switchover_reconnect_without_loss(trio):
-    pg1, pg2, pg3 = trio.nodes
+def test_repoint_and_switchover_reconnect_without_loss(own_trio):
+    pg1, pg2, pg3 = own_trio.nodes
     pg3.disconnect()
     pg3.repoint(pg2)
     assert list_slots(pg1) == ["pg2"]
     pg2.disconnect()
     pg1.sql("INSERT INTO marks VALUES (1)")
-    assert count_rows(trio.switchover(pg2)) == 1
-    assert not disconnection.describe_leftovers(trio.nodes)
+    assert count_rows(own_trio.switchover(pg2)) == 1
+    assert not disconnection.describe_leftovers(own_trio.nodes)
 
 
-def test_synchronous_does_not_advise_starting_a_running_replica(own_cluster):
-    pg3 = own_cluster.node("pg3")
+def test_synchronous_does_not_advise_starting_a_running_replica(trio):
+    pg3 = trio.node("pg3")
 
     def check_advice(advice):
         with pytest.raises(BadInput, match=advice) as refusal:
-            own_cluster.synchronous("ANY", 2)
+            trio.synchronous("ANY", 2)
         assert "start" not in str(refusal.value)
 
     pg3.disconnect()
     check_advice("reconnect pg3")
-    assert own_cluster.synchronous("ANY", 1) == {"pg2": "quorum", "pg3": "async"}
+    assert trio.synchronous("ANY", 1) == {"pg2": "quorum", "pg3": "async"}
     pg3.reconnect()
     with pytest.raises(BadInput, match="pg3 runs but does not stream"):
-        sync_replication.check_enough_replicas(SyncReplicationSetting("ANY", 2), own_cluster.replicas(), ["pg2"])
+        sync_replication.check_enough_replicas(SyncReplicationSetting("ANY", 2), trio.replicas(), ["pg2"])
     pg3.freeze()
     check_advice("resume pg3")
     pg3.resume()
+    trio.synchronous("off")

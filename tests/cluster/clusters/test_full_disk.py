@@ -21,6 +21,7 @@ from labkit.clusters.system import server_account_files
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LabkitError, WaitTimeout
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 NAME = f"full-{os.getpid()}"
 
 

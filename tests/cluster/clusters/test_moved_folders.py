@@ -97,6 +97,7 @@ def test_copy_of_a_running_cluster_leaves_the_original_alone(home):
     assert_replicates_within(original, home / "homework")
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_purge_in_an_unused_copy_deletes_only_the_copy(home):
     original = up_with_rows()
     original._network.delay("pg2", 1)
@@ -111,14 +112,15 @@ def test_purge_in_an_unused_copy_deletes_only_the_copy(home):
     assert_replicates_within(original, home / "homework")
 
 
+@pytest.mark.usefixtures("small_clusters")
 @pytest.mark.parametrize("command", ["down", "up"])
 def test_servers_that_ran_during_a_rename_are_stopped_or_restarted(home, command):
-    running = [psutil.Process(pid) for pid in pids(up_with_rows(2))]
+    running = [psutil.Process(pid) for pid in pids(up_with_rows())]
     with data_in((home / "homework").rename(home / "Sam's homework 3")) as renamed:
         assert "while its servers ran" in invoke("status").output
         assert invoke(command).exit_code == 0
         assert not any(process.is_running() for process in running)
-        assert_replicates_within(labkit.up("lab"), renamed)
+        assert_replicates_within(labkit.up("lab", 1), renamed)
 
 
 def test_copy_has_its_own_archive_tablespace_and_subscription(home, capsys):
@@ -165,6 +167,7 @@ def test_chosen_ports_stay_after_a_move_and_change_in_a_copy(home):
         assert count(labkit.up("lab", 0, base_port=port).primary()) == ROWS
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_status_describes_a_moved_cluster_of_another_postgresql_version(home):
     data = up_with_rows(0).primary().data_directory.relative_to(home / "homework")
     labkit.down("lab")
@@ -176,6 +179,7 @@ def test_status_describes_a_moved_cluster_of_another_postgresql_version(home):
         assert "LABKIT_PG_BIN" in status.output
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_interrupted_relocation_is_repeated(home, monkeypatch):
     up_with_rows()
     labkit.down("lab")
@@ -187,6 +191,7 @@ def test_interrupted_relocation_is_repeated(home, monkeypatch):
         assert_replicates_within(labkit.up("lab", 1), renamed)
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_managed_cluster_is_refused_until_its_folder_is_moved_back(home):
     original = up_with_rows(manager="labkit")
     before = pids(original)
@@ -208,6 +213,7 @@ def test_managed_cluster_is_refused_until_its_folder_is_moved_back(home):
     assert_replicates_within(labkit.up("lab", 1), home / "homework")
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_linked_folder_follows_a_move_but_is_not_shared_with_a_copy(home):
     wal = up_with_rows(0).primary().data_directory / "pg_wal"
     labkit.down("lab")
@@ -220,6 +226,7 @@ def test_linked_folder_follows_a_move_but_is_not_shared_with_a_copy(home):
         assert count(labkit.up("lab", 0).primary()) == ROWS
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_folder_reached_through_a_link_is_not_a_copy(home):
     before = pids(up_with_rows(0))
     (home / "other").mkdir()
@@ -228,6 +235,7 @@ def test_folder_reached_through_a_link_is_not_a_copy(home):
         assert pids(labkit.up("lab", 0)) == before
 
 
+@pytest.mark.usefixtures("small_clusters")
 @as_root
 @pytest.mark.parametrize("knows_creator", [True, False], ids=["new", "of an earlier release"])
 def test_data_outside_a_private_folder_belongs_to_its_creator(home, knows_creator, capsys):

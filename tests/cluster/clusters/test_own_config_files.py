@@ -2,7 +2,7 @@
 
 import re
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import psycopg
@@ -35,20 +35,20 @@ TUTORIAL_HBA = "local all all trust\nhost all student all md5\nhost all all all 
 
 
 @pytest.fixture
-def configs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Yield configs/postgresql/ in a copy of the project folder."""
+def configs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return configs/postgresql/ in a copy of the project folder."""
     shutil.copytree(paths.configs_folder(), tmp_path / "configs")
     shutil.copy(paths.project_folder() / "docker-compose.yaml", tmp_path)
     monkeypatch.setattr(paths, "project_folder", lambda: tmp_path)
-    with from_scratch():
-        yield tmp_path / "configs" / "postgresql"
+    return tmp_path / "configs" / "postgresql"
 
 
 def test_tutorial_files_work_however_they_are_saved(configs: Path, make_each: Callable[..., Cluster]) -> None:
     for role, encoding in (("primary", "utf-16"), ("replica", "utf-8-sig")):
         (configs / role / "postgresql.conf").write_text(TUTORIAL_CONF, encoding, newline="\r\n")
         (configs / role / "pg_hba.conf").write_text(TUTORIAL_HBA, encoding, newline="\r\n")
-    cluster = make_each(replicas=1, settings={"work_mem": "33MB"})
+    with from_scratch():
+        cluster = make_each(replicas=1, settings={"work_mem": "33MB"})
     cluster.primary().sql("CREATE ROLE student LOGIN PASSWORD 'secret'")
     cluster.wait_for_catchup(30)
     expected = {"work_mem": "33MB", "max_wal_senders": "4", "logging_collector": "off", "log_timezone": "UTC"}
@@ -74,7 +74,7 @@ def test_error_in_a_file_is_reported_with_its_cause(
 ) -> None:
     (configs / "primary" / name).write_text(text, "utf-8")
     with pytest.raises(ClusterError) as refused:
-        make_cluster(replicas=1)
+        make_cluster(replicas=1, settings={"fsync": "off"})  # with a setting, it is no copy of the template
     assert re.search(cause, refused.value.reason)
 
 

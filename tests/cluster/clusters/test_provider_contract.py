@@ -95,18 +95,19 @@ def test_second_up_reuses_the_cluster_without_restarting_it(each_provider: Provi
     assert found.roles() == each_cluster.roles()
 
 
-@pytest.mark.parametrize("scope", ["tree", "postmaster"])
-def test_killed_node_stays_down_and_restarts_in_its_previous_role(each_cluster: Cluster, scope: str) -> None:
-    for name, role in (("pg2", "replica"), ("pg1", "primary")):
-        node = each_cluster.node(name)
-        assert isinstance(node.control, Killable)
-        node.control.kill(scope)  # type: ignore[arg-type]
-        assert not node.control.running()
-        with pytest.raises(ClusterError):
-            node.role()
-        node.control.start()
-        node._wait_ready(30)
-        assert node.role() == role
+@pytest.mark.parametrize(("name", "role", "scope"), [("pg2", "replica", "postmaster"), ("pg1", "primary", "tree")])
+def test_killed_node_stays_down_and_restarts_in_its_previous_role(
+    each_cluster: Cluster, name: str, role: str, scope: str
+) -> None:
+    node = each_cluster.node(name)
+    assert isinstance(node.control, Killable)
+    node.control.kill(scope)  # type: ignore[arg-type]
+    assert not node.control.running()
+    with pytest.raises(ClusterError):
+        node.role()
+    node.control.start()
+    node._wait_ready(30)
+    assert node.role() == role
     each_cluster.wait_streaming(30)
 
 

@@ -7,6 +7,7 @@ from labkit.clusters.replication import replay_blockers
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 STARTUP_WAIT = "SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'"
 
 

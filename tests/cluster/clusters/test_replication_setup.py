@@ -2,9 +2,13 @@
 
 from pathlib import Path
 
+import pytest
+
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.node import AttachedNode
 from labkit.clusters.replication import disconnection
+
+pytestmark = pytest.mark.usefixtures("small_clusters")
 
 
 def test_setup_is_shown_in_full_without_secrets_for_any_login(own_cluster):

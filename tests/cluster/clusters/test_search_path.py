@@ -6,6 +6,7 @@ import labkit
 from labkit.cli.cluster_status import read_cluster_status
 from labkit.clusters.queries.connection_reuse import reuse_connections
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 SHADOW_CATALOG = """
 CREATE SCHEMA shop; CREATE TABLE shop.orders AS SELECT 7 AS n;
 CREATE FUNCTION shop.pg_is_in_recovery() RETURNS bool LANGUAGE plpgsql AS $$BEGIN RAISE 'shadow called'; END$$;

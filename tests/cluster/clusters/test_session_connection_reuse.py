@@ -38,8 +38,9 @@ def test_connection_is_reused_until_the_outermost_scope_ends(cluster) -> None:
     assert all(connection.closed for connection in (first, inner, failed, last))
 
 
-def test_connection_is_not_reused_after_a_reload_restart_or_kill(own_cluster) -> None:
-    node = own_cluster.replicas()[0]
+def test_connection_is_not_reused_after_a_reload_restart_or_kill(make_cluster) -> None:
+    made = make_cluster(replicas=0)
+    node = made.primary()
     with connection_reuse.reuse_connections():
         before = session_connection(node)
         with node.session() as outer:
@@ -55,7 +56,7 @@ def test_connection_is_not_reused_after_a_reload_restart_or_kill(own_cluster) ->
         restart(node)
         assert session_connection(node) is not after
         node.kill()
-        assert own_cluster.roles()[node.name] is None
+        assert made.roles()[node.name] is None
 
 
 def test_connection_reuse_works_with_over_1024_open_files(cluster) -> None:

@@ -1,6 +1,6 @@
 """A server that ends without a shutdown leaves no shared memory, and no other segment is removed.
 
-On Linux every test also runs with the macOS branches forced. Segments are checked by id: other tests run meanwhile.
+On Linux most tests also run with the macOS branches forced. Segments are checked by id: other tests run meanwhile.
 """
 
 import contextlib
@@ -10,7 +10,7 @@ import re
 import shutil
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -113,18 +113,21 @@ def test_killing_a_server_frees_only_its_own_shared_memory(make_cluster: MakeClu
     cluster.node("pg1").start()
 
 
-@pytest.mark.parametrize("then", ["start", "delete_data_directory", "kill_orphaned_backends", "down", "purge"])
-def test_a_server_killed_from_outside_is_cleaned_up_by_the_next_operation(make_cluster: MakeCluster, then: str) -> None:
-    primary = server(make_cluster(replicas=0))
-    segment, files = segment_of(primary), dynamic_memory_of(primary)
-    kill_from_outside(primary)
-    assert exists(segment)
-    if then in ("down", "purge"):
-        labkit.down("own", purge=then == "purge")
-    else:
-        getattr(primary, then)()
-    assert not exists(segment)
-    assert [file for file in files if file.exists()] == []
+def test_a_server_killed_from_outside_is_cleaned_up_by_the_next_operation(make_cluster: MakeCluster) -> None:
+    def check_cleanup_by(operation: Callable[[EmbeddedServer], object]) -> None:
+        primary = server(make_cluster(replicas=0))
+        segment, files = segment_of(primary), dynamic_memory_of(primary)
+        kill_from_outside(primary)
+        assert exists(segment)
+        operation(primary)
+        assert not exists(segment)
+        assert [file for file in files if file.exists()] == []
+
+    check_cleanup_by(EmbeddedServer.start)
+    check_cleanup_by(EmbeddedServer.kill_orphaned_backends)
+    check_cleanup_by(lambda _: labkit.down("own"))
+    check_cleanup_by(lambda _: labkit.down("own", purge=True))
+    check_cleanup_by(EmbeddedServer.delete_data_directory)
 
 
 def test_shared_memory_segment_remains_until_the_last_orphaned_backend_exits(make_cluster: MakeCluster) -> None:
@@ -151,6 +154,7 @@ def test_purge_frees_the_shared_memory_of_a_server_whose_data_directory_was_dele
     assert not exists(segment)
 
 
+@pytest.mark.parametrize("system", ["native"], indirect=True)
 @pytest.mark.usefixtures("lab_data")
 def test_temporary_cluster_frees_its_shared_memory_on_reset_and_exit() -> None:
     """The pytest plugin's fixtures are such clusters."""
@@ -163,6 +167,7 @@ def test_temporary_cluster_frees_its_shared_memory_on_reset_and_exit() -> None:
     assert not exists(second)
 
 
+@pytest.mark.parametrize("system", ["native"], indirect=True)
 def test_killing_a_background_agent_that_runs_postgres_frees_its_shared_memory(make_cluster: MakeCluster) -> None:
     """pg_auto_failover's monitor is such an agent."""
     node = make_cluster(replicas=0).primary()

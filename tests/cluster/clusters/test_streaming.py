@@ -19,8 +19,7 @@ pytestmark = docker_before_release
 def lesson(each_provider: Provider) -> Run:
     name = f"lesson-{os.getpid()}"
     values = {"provider": each_provider.name, "cluster": name, "commits": 30, "write_load_s": 1, "slot_keep_mb": 32}
-    if each_provider.name == "docker":  # more replicas and levels run no more of its code
-        values |= {"replicas": 1, "levels": "off,remote_apply"}
+    values |= {"replicas": 1, "levels": "off,remote_apply"}  # more replicas and levels run no more of its code
     try:
         return streaming_replication(StreamingReplication.build(values))
     finally:
@@ -32,9 +31,8 @@ def test_streaming_replication_run_is_valid_and_every_replica_streams_afterwards
     assert replication.find_validity_problems(lesson) == []
     assert all(block.host_cpu is not None for block in lesson.blocks) or not procfs.HAS_PROCFS
     after = replication.tabulate_node_states(lesson, when="after")
-    replicas = 1 if lesson.record.provider == "docker" else 2
-    assert list(after["role"]) == ["primary", *["replica"] * replicas]
-    assert list(after["state"])[1:] == ["streaming"] * replicas
+    assert list(after["role"]) == ["primary", "replica"]
+    assert list(after["state"])[1:] == ["streaming"]
 
 
 def test_with_remote_apply_the_synchronous_replica_shows_every_row_at_once(lesson: Run) -> None:

@@ -7,6 +7,8 @@ from psycopg import sql
 from labkit.errors import Declined
 from labkit.kit.measuring.user_scripts import create_tables
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 
 def test_a_tablespace_in_a_folder_is_refused_before_anything_runs(make_cluster, tmp_path):
     cluster = make_cluster(replicas=0)
