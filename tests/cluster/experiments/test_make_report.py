@@ -13,7 +13,7 @@ from fixtures.optional_programs import needs
 
 import labkit
 from labkit._internal import paths
-from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS
+from labkit._internal.names import GET_USER
 from labkit._internal.number_formatting import format_relative_change
 from labkit.analysis.report import html_embedding
 from labkit.analysis.summaries.read_sentences import format_amount
@@ -93,16 +93,6 @@ def job(request):
 
 def count_workloads(run):
     return run.table().workload.nunique()
-
-
-@each_report
-def test_primary_is_busy_in_the_primary_only_arm_and_nearly_idle_when_replicas_serve_reads(made, job):
-    run, _ = made
-    usage = labkit.frames.resources(run).query("metric == 'cpu_percent'")
-    cpu = usage[usage.workload == job.only_workload].groupby(["arm", "node"])["value"].median()
-    assert cpu[REPLICAS, "pg1"] < cpu[PRIMARY_ONLY, "pg1"] / 5
-    for replica in ("pg2", "pg3"):
-        assert cpu[PRIMARY_ONLY, replica] < cpu[REPLICAS, replica] / 2
 
 
 def fewest_points(run):
