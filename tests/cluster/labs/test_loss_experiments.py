@@ -52,7 +52,7 @@ def test_writes_too_slow_for_an_inference_are_observed_in_sync_rep():
 def test_waits_before_the_last_disconnection_are_not_counted():
     with labkit.cluster(replicas=1) as cluster:
         old, (replica,) = cluster.primary(), cluster.replicas()
-        with labkit.background_load(cluster, "insert", vus=2) as writes:
+        with labkit.background_load(cluster, "insert", vus=2, think_s=0.02) as writes:
             old.configure({"synchronous_standby_names": "absent", "synchronous_commit": "on"})
             wait_until(lambda: len(old.sql(WAITING)) == 2, 60, "both commits to wait")
             wait_for_stored_sample(old)
@@ -86,7 +86,7 @@ def test_a_kill_without_a_waiting_commit_proves_nothing_if_the_waits_were_sample
     monkeypatch.setattr(waiting_commits, "_DEADLINE_S", 0.5)
     with labkit.cluster(replicas=1) as cluster:
         old, (replica,) = cluster.primary(), cluster.replicas()
-        with labkit.background_load(cluster, "insert", vus=1) as writes:  # asynchronous, so that no commit waits
+        with labkit.background_load(cluster, "insert", vus=1, think_s=0.02) as writes:  # asynchronous: no commit waits
             replica.disconnect()
             waiting_commits.wait_for_waiting_commit(old)
             wait_for_stored_sample(old)

@@ -24,7 +24,7 @@ def run(lab_data):
         primary, (replica,) = cluster.primary(), cluster.replicas()
         replica.configure({"recovery_min_apply_delay": f"{DELAY_MS}ms"})
         primary.configure({"synchronous_commit": "remote_apply"})
-        with labkit.background_load(cluster, "insert", vus=2) as writes:
+        with labkit.background_load(cluster, "insert", vus=2, think_s=0.005) as writes:
             for mode in MODES:
                 primary.configure({"synchronous_standby_names": "" if mode == "async" else f"{mode} (pg2)"})
                 time.sleep(0.4)
@@ -38,6 +38,8 @@ def test_every_turn_has_the_commits_of_its_own_mode(run):
     assert list(synchronous["pair"]) == [1, 2, 3, 4]
     assert (synchronous["p50_ms"] > 0.9 * DELAY_MS).all(), cost.turns
     assert (synchronous["rows"] <= 2 * (synchronous["seconds"] * 1000 / DELAY_MS + 2)).all(), cost.turns
+    assert cost.latency.value > 0.9 * DELAY_MS
+    assert cost.throughput.value == pytest.approx(synchronous["rows"].sum() / synchronous["seconds"].sum())
     assert (cost.latency.verdict, cost.throughput.verdict) == ("higher", "lower")
     assert re.search(r"`FIRST 1`, .* ms instead of .* % \(\d+ … \d+\) fewer rows", quorum_cost.describe_cost(cost))
 
