@@ -46,7 +46,7 @@ def run_walks(*arguments: str) -> str:
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_recorded_fault_sequences_violate_no_cluster_invariant() -> None:
-    taken = run_walks("--again", *KNOWN.values()).splitlines()
+    taken = run_walks("--workers=1", "--again", *KNOWN.values()).splitlines()
     assert [state for state, walk in KNOWN.items() if walk not in taken] == [], "a step could not be taken"
 
 
