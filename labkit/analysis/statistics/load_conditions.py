@@ -45,7 +45,8 @@ def _read_node_count(run: Run, arm: str) -> Conditions:
     The primary alone has no count, so that it is the baseline for every number of replicas.
     """
     is_sql_load = bool(recorded_options.get_roles(run.experiment)) and "url" not in run.parameters
-    nodes = {node for block in run._blocks_of(LoadBlock) if block.arm == arm for node in block.nodes}
+    loads = (block for block in run.blocks if isinstance(block, LoadBlock) and block.arm == arm)
+    nodes = {node for block in loads for node in block.nodes}
     primaries = {node.name for node in run.record.nodes if node.role == "primary"}
     return {_NODES: float(len(nodes))} if is_sql_load and nodes - primaries else {}
 
