@@ -176,6 +176,7 @@ def test_a_client_outside_the_subnet_is_asked_for_a_password(compose: Compose, n
     assert (response[:1], response[9:22]) == (b"R", b"SCRAM-SHA-256"), response
 
 
+@pytest.mark.before_release
 def test_service_becomes_ready_on_every_node_once_the_users_table_exists(
     compose: Compose, service: httpx.Client
 ) -> None:
@@ -194,6 +195,7 @@ def test_service_becomes_ready_on_every_node_once_the_users_table_exists(
     wait_healthy(compose, "service")
 
 
+@pytest.mark.before_release
 def test_service_container_is_unprivileged_and_has_only_its_own_password(
     service: httpx.Client, passwords: Path
 ) -> None:
@@ -211,6 +213,7 @@ def test_service_container_is_unprivileged_and_has_only_its_own_password(
     assert [secret in inside for secret in secrets] == [False, True, False], "only that of its own role"
 
 
+@pytest.mark.before_release
 def test_service_survives_a_killed_replica_and_discovers_a_new_one(compose: Compose, service: httpx.Client) -> None:
     """Deadline for both to serve: 30 s."""
 
@@ -226,6 +229,7 @@ def test_service_survives_a_killed_replica_and_discovers_a_new_one(compose: Comp
     wait_until(lambda: serving() == {"pg1", "pg2", "pg3", "pg4", "pg5"}, 30, "the service to find pg3 and pg5")
 
 
+@pytest.mark.before_release
 def test_service_stops_with_exit_code_0(compose: Compose, service: httpx.Client) -> None:
     assert try_get(service, "/health")
     compose("stop", "service")
@@ -233,6 +237,7 @@ def test_service_stops_with_exit_code_0(compose: Compose, service: httpx.Client)
     assert "Traceback" not in compose("logs", "service")
 
 
+@pytest.mark.before_release
 def test_balancers_route_reads_to_replicas_and_writes_to_the_primary(
     compose: Compose, debian_image: str, routed_to: Callable[..., set[str]]
 ) -> None:

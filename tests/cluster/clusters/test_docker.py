@@ -111,6 +111,7 @@ def test_password_does_not_appear_in_inspect_logs_or_auto_conf(containers: Clust
     assert secret not in seen
 
 
+@pytest.mark.before_release
 def test_labkit_service_reads_from_containers_until_it_is_interrupted(containers: Cluster) -> None:
     assert containers.nodes
     command = [LABKIT, "service", "--provider", "docker", "--name", NAME, "--port", "0"]
@@ -263,6 +264,7 @@ def test_unavailable_image_is_named_in_the_error(monkeypatch: pytest.MonkeyPatch
     assert f"{NAME}-none" not in DockerProvider().list_cluster_names()
 
 
+@pytest.mark.before_release
 @needs("busybox")
 def test_image_with_busybox_is_refused_by_name(
     docker_engine: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

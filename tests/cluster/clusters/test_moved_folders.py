@@ -191,6 +191,7 @@ def test_interrupted_relocation_is_repeated(home, monkeypatch):
         assert_replicates_within(labkit.up("lab", 1), renamed)
 
 
+@pytest.mark.before_release
 @pytest.mark.usefixtures("small_clusters")
 def test_managed_cluster_is_refused_until_its_folder_is_moved_back(home):
     original = up_with_rows(manager="labkit")
@@ -235,6 +236,7 @@ def test_folder_reached_through_a_link_is_not_a_copy(home):
         assert pids(labkit.up("lab", 0)) == before
 
 
+@pytest.mark.before_release
 @pytest.mark.usefixtures("small_clusters")
 @as_root
 @pytest.mark.parametrize("knows_creator", [True, False], ids=["new", "of an earlier release"])

@@ -11,6 +11,7 @@ from labkit.loadgen.workloads.search_users import SearchUsersWorkload
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
 
+@pytest.mark.before_release
 def test_machine_without_a_utf8_locale_gets_a_cluster(
     initdb_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

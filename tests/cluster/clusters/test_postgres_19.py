@@ -138,6 +138,7 @@ def test_wait_for_lsn_succeeds_when_a_commit_ends_at_a_page_boundary(nineteen: C
         assert wal.find_last_record_end(2**24 + wal.LONG_HEADER_BYTES) == 2**24
 
 
+@pytest.mark.before_release
 def test_password_expiry_warning_is_not_mistaken_for_a_commit_warning(
     nineteen: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -15,7 +15,7 @@ from labkit.clusters.providers.docker.provider import DockerProvider
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.labs.own_stack.example_stack import compose_example
 
-pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
+pytestmark = [pytest.mark.before_release, needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 NAME = f"private-{os.getpid()}"
 
 
@@ -51,7 +51,6 @@ def test_node_reads_private_files_at_each_start_and_leaves_them_private(clone: P
         DockerProvider().down(NAME, purge=True)
 
 
-@pytest.mark.before_release
 def test_cluster_keeps_its_rows_after_the_clone_is_renamed(clone: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     try:
         DockerProvider().up(ClusterSpec(NAME, replicas=0)).primary().sql("CREATE TABLE kept AS SELECT 1 AS id")
@@ -63,7 +62,6 @@ def test_cluster_keeps_its_rows_after_the_clone_is_renamed(clone: Path, monkeypa
         DockerProvider().down(NAME, purge=True)
 
 
-@pytest.mark.before_release
 @pytest.mark.usefixtures("clone")
 def test_example_stack_creates_its_database() -> None:
     try:
@@ -73,7 +71,6 @@ def test_example_stack_creates_its_database() -> None:
         compose_example(NAME, "down --volumes --timeout=1")
 
 
-@pytest.mark.before_release
 @pytest.mark.usefixtures("debian_image")
 def test_balancer_names_the_chmod_that_lets_it_start(clone: Path) -> None:
     def run(command: str) -> subprocess.CompletedProcess[str]:

@@ -129,6 +129,7 @@ def remove_io_files(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(procfs, "read_proc_file", lambda path: read(f"{path}-absent" if path.endswith("/io") else path))
 
 
+@pytest.mark.before_release
 def test_kernel_without_io_counters_uses_pg_stat_io_and_keeps_exact_memory(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,6 +146,7 @@ def test_kernel_without_io_counters_uses_pg_stat_io_and_keeps_exact_memory(
     assert "psutil" not in chart
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("cause", ["CONFIG_TASK_IO_ACCOUNTING", "SYS_PTRACE"])
 def test_unreadable_io_counters_are_missing_alone_with_their_reason(
     cause: str, make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest

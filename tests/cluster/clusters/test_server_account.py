@@ -68,6 +68,7 @@ def test_servers_run_as_labkit_pg_user_in_the_fallback_folder_if_the_data_folder
     assert not recorded.servers.exists()
 
 
+@pytest.mark.before_release
 @root
 def test_binaries_below_a_private_folder_are_copied_once(
     private_checkout: Path, monkeypatch: pytest.MonkeyPatch

@@ -49,6 +49,7 @@ def test_a_cluster_whose_only_node_was_added_gets_no_other(make_cluster: MakeClu
     assert labkit.up(cluster.name).roles() == {"standby": "primary"}
 
 
+@pytest.mark.before_release
 def test_a_manager_adopts_and_restarts_a_cluster_with_its_nodes(make_cluster: MakeCluster) -> None:
     name = make_cluster(replicas=1).name
     assert list_names(labkit.up(name, manager="labkit")) == ["pg1", "pg2"]
