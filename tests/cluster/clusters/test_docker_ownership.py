@@ -46,14 +46,6 @@ def test_only_the_own_data_folder_or_the_advised_command_deletes_a_cluster(up, t
     assert NAME not in DockerProvider().list_cluster_names()
 
 
-def test_a_moved_data_folder_can_purge_its_cluster(tmp_path):
-    with data_in(tmp_path / "old"):
-        labkit.up(NAME, 0, provider="docker")
-    with data_in((tmp_path / "old").rename(tmp_path / "new")):
-        labkit.down(NAME, provider="docker", purge=True)
-    assert NAME not in DockerProvider().list_cluster_names()
-
-
 def test_docker_desktops_paths_are_mapped_to_this_machine(tmp_path):
     (other := tmp_path / "passwords").touch()
     target, label = "/run/secrets/passwords", "desktop.docker.io/mounts/1"
@@ -66,18 +58,23 @@ def test_docker_desktops_paths_are_mapped_to_this_machine(tmp_path):
         assert cluster_files.find_foreign_password_file(NAME, [container]) == other
 
 
-def test_node_memory_stays_until_it_is_removed(up, monkeypatch):
+def test_node_memory_stays_until_it_is_removed_and_a_moved_data_folder_can_purge(up, monkeypatch, tmp_path):
     def read_limit(node):
         container = node.control.container()
         return container.attrs["HostConfig"]["Memory"] >> 20, container.id
 
-    limited = read_limit(up(node_memory="512m"))
-    assert limited[0] == 512
-    with monkeypatch.context() as patch:
-        patch.setenv("LABKIT_NODE_MEMORY", "1g")
+    with data_in(tmp_path / "old"):
+        limited = read_limit(up(node_memory="512m"))
+        assert limited[0] == 512
+        with monkeypatch.context() as patch:
+            patch.setenv("LABKIT_NODE_MEMORY", "1g")
+            assert read_limit(up()) == limited
+        cluster_files.password_file_path(NAME).with_name("node_memory").unlink()  # as an earlier release left it
         assert read_limit(up()) == limited
-    cluster_files.password_file_path(NAME).with_name("node_memory").unlink()  # as an earlier release left it
-    assert read_limit(up()) == limited
-    removed = read_limit(up(node_memory=""))
-    assert removed[0] == 0
-    assert read_limit(up()) == removed
+        removed = read_limit(up(node_memory=""))
+        assert removed[0] == 0
+        assert read_limit(up()) == removed
+
+    with data_in((tmp_path / "old").rename(tmp_path / "new")):
+        labkit.down(NAME, provider="docker", purge=True)
+    assert NAME not in DockerProvider().list_cluster_names()
