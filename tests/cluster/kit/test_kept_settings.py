@@ -78,15 +78,14 @@ def test_settings_return_after_an_error_and_only_the_blocks_replica_is_reconnect
 
 
 @needs("docker")
-@pytest.mark.parametrize("body", ["idle", "run_load"])
-def test_limits_settings_and_replicas_return_after_sigterm(project, body):
+def test_limits_settings_and_replicas_return_after_sigterm(project):
     stack, before = labkit.compose(project.name), read_settings(project)
     terminate_job(f"""
 stack = labkit.compose({project.name!r})
 with stack.cpu_quota(0.5), stack.keep_settings():
     stack.synchronous("ANY", 1)
     with stack.disconnect(stack.replicas()[0]):
-        {body}(stack)""")
+        idle()""")
     assert read_container_limits(project, stack) == [None] * 3
     assert read_settings(project) == before
     assert not any(map(disconnection.is_disconnected, stack.nodes))

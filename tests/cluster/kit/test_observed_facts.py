@@ -119,7 +119,7 @@ def check_fact_replaces_limit(run):
 
 @pytest.mark.needs("docker")
 def test_healthy_load_has_no_fact(project, api):
-    run = labkit.load_test(labkit.compose(project.name), api.get("/"), vus=2, duration_s=1, warmup_s=0)
+    run = labkit.load_test(labkit.compose(project.name), api.get("/"), rate=20, duration_s=1, warmup_s=0)
     assert not list_run_facts(run)
     assert (run.record.container_exits, run.blocks[0].port_errors, run.blocks[0].closing_responses) == ([], 0, 0)
     wait_until(lambda: all(t.name != "labkit-container-events" for t in threading.enumerate()), 30, "the watcher's end")
@@ -127,7 +127,7 @@ def test_healthy_load_has_no_fact(project, api):
 
 @pytest.mark.needs("docker")
 def test_too_many_clients_is_named_with_its_count_and_max_connections(project, api):
-    with labkit.background_load(labkit.compose(project.name), api.get("/query"), vus=2) as load:
+    with labkit.background_load(labkit.compose(project.name), api.get("/query"), vus=2, think_s=0.05) as load:
         wait_until(lambda: project.compose("logs", "db-master").count("too many clients") > 20, READY_S, "refusals")
     fact = check_fact_replaces_limit(load.run)
     count = re.search(r"too many clients already” ([\d,]+) times on db-master, where max_connections is 20", fact)[1]
@@ -147,7 +147,7 @@ def test_exit_for_lack_of_memory_is_named_despite_the_restart(project, api):
 @pytest.mark.needs("docker")
 def test_crash_is_named_with_its_code_and_a_kill_by_labkit_is_not(project, api):
     stack, starts = labkit.compose(project.name), count_starts(project)
-    with labkit.background_load(stack, api.get("/"), vus=1) as load:
+    with labkit.background_load(stack, api.get("/"), vus=1, think_s=0.05) as load:
         with pytest.raises(ConnectionError):
             urllib.request.urlopen(f"{project.backend_url()}/crash", timeout=READY_S)
         wait_until(lambda: count_starts(project) > starts, READY_S, "a restart")
@@ -181,7 +181,7 @@ def test_exit_in_an_operation_that_then_fails_is_no_fact(project, api, monkeypat
         raise KeyboardInterrupt
 
     monkeypatch.setattr(primary.control, "stop", stop_and_fail)
-    with labkit.background_load(stack, api.get("/"), vus=1) as load:
+    with labkit.background_load(stack, api.get("/"), vus=1, think_s=0.05) as load:
         with pytest.raises(KeyboardInterrupt):
             primary.stop()
         project.compose("stop", "--timeout=0", "backend")
@@ -190,8 +190,9 @@ def test_exit_in_an_operation_that_then_fails_is_no_fact(project, api, monkeypat
     assert ["backend" in phrase for phrase in exits] == [True], exits
 
 
-def test_errors_of_a_health_check_and_of_disconnect_explain_no_failed_requests():
-    with labkit.cluster(replicas=1) as cluster, serve_api() as server:
+def test_errors_of_a_health_check_and_of_disconnect_explain_no_failed_requests(make_cluster):
+    cluster = make_cluster(replicas=1)
+    with serve_api() as server:
         primary, (replica,) = cluster.primary(), cluster.replicas()
         replica.configure({"wal_retrieve_retry_interval": "100ms"})  # about as often as a request fails
         with labkit.background_load(cluster, labkit.http(server.url).get("/status/404"), rate=10) as load:
@@ -205,18 +206,18 @@ def test_errors_of_a_health_check_and_of_disconnect_explain_no_failed_requests()
     assert not list_run_facts(load.run)
 
 
-def test_kill_hides_no_unrelated_error_of_another_node():
+def test_kill_hides_no_unrelated_error_of_another_node(make_cluster):
     def count_logged(text):
         return read_raw_tail(replica, 1000).count(text)
 
-    with labkit.cluster(replicas=1) as cluster:
-        (replica,) = cluster.replicas()
-        replica.configure({"wal_retrieve_retry_interval": "20ms"})  # Failed reconnections outnumber the load's errors.
-        query = "SELECT 1 / (count(*) + (NOT pg_is_in_recovery())::int) FROM pg_stat_wal_receiver"
-        with labkit.background_load(cluster, query, on=replica, vus=1, think_s=0.2, setup="none") as load:
-            cluster.primary().kill()
-            wait_until(lambda: count_logged("division by zero") > 2, READY_S, "failed requests")
-            wait_until(lambda: count_logged("could not connect") > 10, READY_S, "failed reconnections")
+    cluster = make_cluster(replicas=1)
+    (replica,) = cluster.replicas()
+    replica.configure({"wal_retrieve_retry_interval": "20ms"})  # Failed reconnections outnumber the load's errors.
+    query = "SELECT 1 / (count(*) + (NOT pg_is_in_recovery())::int) FROM pg_stat_wal_receiver"
+    with labkit.background_load(cluster, query, on=replica, vus=1, think_s=0.2, setup="none") as load:
+        cluster.primary().kill()
+        wait_until(lambda: count_logged("division by zero") > 2, READY_S, "failed requests")
+        wait_until(lambda: count_logged("could not connect") > 10, READY_S, "failed reconnections")
     (fact,) = list_run_facts(load.run)
     assert re.search("division by zero.* on pg2", fact.phrase)
 
