@@ -25,10 +25,18 @@ pytestmark = pytest.mark.timeout(HANG_DEADLINE_S + 300)
 
 def read_small_lab(user_counts):
     """Return the lab with other numbers of users, which papermill's option -p cannot pass."""
-    notebook = read_lab(6)
-    for cell in notebook.cells:
-        cell.source = cell.source.replace("[1, 10, 100, 1000]", str(user_counts))
-    return notebook
+    return read_lab(6, {"[1, 10, 100, 1000]": str(user_counts)})
+
+
+def run_in_this_process(notebook, **parameters):
+    """Execute a lab's cells except for its chart, and return its variables. This saves the start of a kernel."""
+    defaults, *cells = (cell.source for cell in notebook.cells if cell.cell_type == "code")
+    exec(defaults, variables := {})
+    variables |= parameters
+    for cell in cells:
+        if "labkit.plots." not in cell:
+            exec(cell, variables)
+    return variables
 
 
 @pytest.mark.quick
@@ -107,6 +115,7 @@ def test_project_without_replicas_changes_only_by_the_given_statements_and_can_b
         "drop_index": "DROP INDEX IF EXISTS mine",
     }
     checks = """
+import re
 assert "mine" not in plans["no index"], plans
 assert re.match(r"-- \\$1 = '\\w+%', \\$2 = '\\w+%'", plans["index"]), plans
 """
@@ -126,11 +135,12 @@ assert re.match(r"-- \\$1 = '\\w+%', \\$2 = '\\w+%'", plans["index"]), plans
 
         project.psql(layout.primary, 'CREATE INDEX users_names ON "user" (city)')  # the name of the example's index
         original = read_state()
-        for _ in range(2):
-            parameters = {"project": project.name, "duration_s": 0.5, **statements}
-            run_with_papermill(read_small_lab([2]), f"import re{checks}", tmp_path, **parameters)
-            (change,) = read_state() ^ original
-            assert change.startswith("CREATE INDEX mine ON ")
+        parameters = {"project": project.name, "duration_s": 0.5, **statements}
+        exec(checks, run_in_this_process(read_small_lab([1]), **parameters))
+        (change,) = read_state() ^ original
+        assert change.startswith("CREATE INDEX mine ON ")
+        run_with_papermill(read_small_lab([1]), checks, tmp_path, **parameters)
+        assert read_state() ^ original == {change}
     check_hand_in(tmp_path / "out.ipynb", 1)
 
 
