@@ -220,6 +220,8 @@ def _served_offered_load(load: LoadUsage) -> Saturation | None:
 
 
 def _used_cpu_quota(load: LoadUsage) -> Saturation | None:
+    if not load.quotas:
+        return None
     candidates = pd.concat([load.means[load.means.index.isin(load.nodes)], _select_serving_containers(load)])
     limited = candidates[candidates.index.isin(load.quotas)]
     # A server with bursts of work is throttled before its mean CPU use reaches the limit.
@@ -288,6 +290,8 @@ def _kept_generator_busy(load: LoadUsage) -> Saturation | None:
 
 
 def _filled_one_core(load: LoadUsage) -> Saturation | None:
+    if not load.run.record.containers:
+        return None
     node_percent = load.means.loc[load.means.index.isin(load.nodes), "cpu_percent"].sum()
     for name, row in _select_serving_containers(load).iterrows():
         percent, tasks = row["cpu_percent"], row["node_load"]
