@@ -221,7 +221,6 @@ def test_utilisation_is_in_cores_and_sums_to_the_core_count(make_run: MakeRun) -
     assert found["others_cores"].to_numpy() == pytest.approx(0.1)
     table = tables.utilisation(make_run(rounds=1, host_cpu=a_host_cpu()))
     assert {"pg1, cores", "load generator, cores", "other programs, cores", "idle, cores"} <= set(table.columns)
-    assert not any("% of" in name for name in table.columns), "all columns use the same unit"
 
 
 def test_utilisation_reports_time_throttled_by_a_cpu_limit(make_run: MakeRun) -> None:

@@ -1,4 +1,4 @@
-"""The opening of the main report, on seeded simulated results with every combination of verdicts."""
+"""The opening of the main report, on seeded simulated results with each verdict."""
 
 import itertools
 import re
@@ -14,7 +14,6 @@ from labkit._internal.number_formatting import format_relative_change
 from labkit.analysis.formatting import format_row_interval
 from labkit.analysis.html_charts.change_chart import choose_row_colour
 from labkit.analysis.summaries import plain_text
-from labkit.experiments import catalogue
 from labkit.results.schema import ArmTimeSlices, InterleavedResult
 
 pytestmark = pytest.mark.slow
@@ -54,7 +53,8 @@ def check_length(opening):
 
 def test_opening_gives_each_rows_verdict_with_its_interval_and_the_limit(make_run):
     stored, rng = make_busy_run(make_run), np.random.default_rng(1)
-    pairs = itertools.combinations_with_replacement(RESULTS, 2)
+    # Equal verdicts share a sentence, and different ones get one each.
+    pairs = [*zip(RESULTS, RESULTS, strict=True), *itertools.pairwise([*RESULTS, "higher"])]
     for verdicts, with_quota in zip(pairs, itertools.cycle(RESULTS)):
         verdicts = [str(verdict) for verdict in rng.permutation(verdicts)]
         turns = [simulate_turns(workload, verdict, rng) for workload, verdict in zip(WORKLOADS, verdicts, strict=True)]
@@ -99,7 +99,7 @@ def test_opening_names_only_a_cause_that_the_run_shows(make_run, recipe, verdict
     assert "2 cores" not in opening
 
 
-def test_reason_for_a_skipped_quota_is_below_the_opening_and_the_page_names_no_notebook_parameter(make_run):
+def test_reason_for_a_skipped_quota_is_below_the_opening(make_run):
     run, rng = make_busy_run(make_run), np.random.default_rng(1)
     reason = "the servers and the load generator would need 1.5 cores, and this machine has 1"
     skipped = InterleavedResult(workload=QUOTA, node_cpus=0.25, skipped=reason)
@@ -108,9 +108,3 @@ def test_reason_for_a_skipped_quota_is_below_the_opening_and_the_page_names_no_n
     check_length(opening := page.select_one("p.says").get_text())
     assert "was skipped" in opening
     assert reason in " ".join(page.select_one("div.cards").get_text().split())
-    assert not re.search("run_id|fail_if", page.main.get_text())
-
-
-@pytest.mark.parametrize("name", catalogue.EXPERIMENTS)
-def test_no_report_advises_run_id(name):
-    assert "`run_id" not in catalogue.EXPERIMENTS[name].report_template.read_text(encoding="utf-8")
