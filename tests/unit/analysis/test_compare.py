@@ -312,6 +312,7 @@ def test_parameter_warning_precedes_cpu_warning_and_lists_load_parameters_first(
     assert run_comparison.summarize_comparison(a, b).next[0].answer.startswith("vus (")
 
 
+@shares_samples
 def test_arms_accepts_a_run_name_and_refuses_an_unknown_metric():
     with pytest.raises(BadInput, match=r"\['p99'\].*p99_ms"):
         compare.arms("777bd0", ["p99", "p50_ms"])

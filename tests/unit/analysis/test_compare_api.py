@@ -88,6 +88,7 @@ def test_concurrency_sweeps_are_compared_at_each_user_count() -> None:
     assert np.isfinite(found["relative_high"]).all()
 
 
+@shares_samples
 def test_all_reasons_against_a_comparison_are_reported_together(recorded_run: Run) -> None:
     with pytest.raises(BadInput, match=r"(?s)runs of read-scaling and failover.*named twice"):
         labkit.compare([recorded_run, recorded_run], "422c93")

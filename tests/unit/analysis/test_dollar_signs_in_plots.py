@@ -4,6 +4,7 @@ import io
 
 import matplotlib.pyplot as plt
 import pytest
+from fixtures.synthetic_runs import shares_samples
 from matplotlib.text import Text
 
 import labkit
@@ -30,6 +31,7 @@ FIGURES = {
 }
 
 
+@shares_samples
 @pytest.mark.parametrize("name", [pytest.param("cpu_shares", marks=pytest.mark.quick), *list(FIGURES)[1:]])
 def test_name_is_drawn_literally_and_other_formulas_still_work(name):
     figure = FIGURES[name](labkit.open_run("c3a299"))

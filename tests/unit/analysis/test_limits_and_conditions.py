@@ -3,7 +3,7 @@
 import pytest
 from bs4 import BeautifulSoup
 from fixtures.run_records import a_host_cpu
-from fixtures.synthetic_runs import ARMS, sample_of
+from fixtures.synthetic_runs import ARMS, sample_of, shares_samples
 
 import labkit
 from labkit.analysis.frames.host_cpu import was_disturbed_by_programs
@@ -156,5 +156,6 @@ def test_virtual_machine_is_known_by_the_kernels_name(kernel, product):
     assert product in rows["virtual machine"] if product else not rows
 
 
+@shares_samples
 def test_run_of_an_earlier_release_has_no_conditions():
     assert sample_of("read-scaling").answer.conditions == {}

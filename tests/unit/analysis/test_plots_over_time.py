@@ -4,6 +4,7 @@ import matplotlib.pyplot as plt
 import numpy as np
 import pytest
 from fixtures.figure_checks import check_legible
+from fixtures.synthetic_runs import shares_samples
 
 import labkit
 from labkit import frames
@@ -37,6 +38,7 @@ def test_each_column_shows_its_own_arm_on_a_shared_axis(recorded_run):
     assert len(set(colours[0].values())) == 3
 
 
+@shares_samples
 def test_each_column_has_the_title_and_throughput_of_its_run():
     runs = {"first": labkit.open_run("422c93"), "second": labkit.open_run("3c6e03")}
     figure = side_by_side(runs, ["throughput"])
@@ -60,6 +62,7 @@ def test_the_wide_frame_agrees_with_the_samples(recorded_run):
         assert sampled.min()[key] - 1e-6 <= rows.cpu_percent.mean() <= sampled.max()[key] + 1e-6
 
 
+@shares_samples
 def test_failover_fault_is_marked_in_caller_supplied_axes():
     run, (figure, axes) = labkit.open_run("422c93"), plt.subplots(2)
     assert side_by_side([run], ["throughput", "cpu"], axes=axes) is figure

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from fixtures.synthetic_runs import sample_of
+from fixtures.synthetic_runs import sample_of, shares_samples
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -127,6 +127,7 @@ def test_run_without_wal_positions_gives_lower_bounds_and_ends_with_the_audit(fo
     assert to_plain_text(shown.frames[-1].story).startswith(f"{trial.new} took over")
 
 
+@shares_samples
 @pytest.mark.parametrize("experiment", ["durability-matrix", "managed-failover"])
 def test_failover_animation_offers_a_few_trials_and_accepts_any_trial_number(experiment: str) -> None:
     run = sample_of(experiment)
@@ -143,6 +144,7 @@ def test_failover_animation_offers_a_few_trials_and_accepts_any_trial_number(exp
         replay(run, 999)
 
 
+@shares_samples
 def test_split_brain_animation_shows_the_rows_unique_to_each_primary() -> None:
     shown = next(each for each in replay(sample_of("managed-failover")).clips if each.label == "Two primaries")
     assert [server.role for server in opening_frame(shown).servers if server.alone] == ["primary", "primary"]

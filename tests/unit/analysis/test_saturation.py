@@ -5,7 +5,7 @@ import pytest
 from bs4 import BeautifulSoup
 from fixtures.read_findings import describe_comparisons
 from fixtures.run_records import a_host_cpu
-from fixtures.synthetic_runs import ARMS, sample_of
+from fixtures.synthetic_runs import ARMS, sample_of, shares_samples
 
 import labkit
 from labkit.labs import lab_report
@@ -65,12 +65,14 @@ def test_each_run_of_a_list_has_its_rows_and_dockers_machine_is_named(make_run):
     assert ["Docker's virtual machine" in text for text in limits["text"]] == [False, True]
 
 
+@shares_samples
 def test_limit_of_the_previous_block_is_no_quota():
     (ax,) = labkit.plots.cpu_shares(sample_of("cpu-budget")).axes
     assert not any("quota" in text.get_text() for text in ax.texts if "shared" in text.get_text())
     plt.close("all")
 
 
+@shares_samples
 def test_runs_without_a_steady_load_are_unknown_or_refused():
     assert set(labkit.frames.saturation(sample_of("failover"))["kind"]) == {"unknown"}
     for function in (labkit.frames.saturation, labkit.plots.cpu_shares):

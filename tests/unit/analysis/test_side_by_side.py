@@ -4,7 +4,7 @@ import math
 
 import pytest
 from bs4 import BeautifulSoup
-from fixtures.synthetic_runs import sample_of
+from fixtures.synthetic_runs import sample_of, shares_samples
 from matplotlib.figure import Figure
 
 import labkit
@@ -73,6 +73,7 @@ def test_runs_with_equal_or_reserved_names_keep_a_column_each(record):
         assert labkit.tables.side_by_side(runs).columns.is_unique
 
 
+@shares_samples
 def test_figures_and_intervals_are_those_of_the_runs_other_results():
     run = labkit.open_run(IN_TURNS)
     frame = labkit.frames.side_by_side({"get-user": run})
@@ -109,6 +110,7 @@ def test_table_charts_and_resources_show_solo_readings():
     assert [plot.series[0].y[0] for plot in memory.rows["get-user"]] == [200, 100]
 
 
+@shares_samples
 def test_note_explains_why_docker_stats_shows_more_memory(record):
     def count_notes(run):
         return sum("docker stats" in note for note in labkit.tables.side_by_side(run, brief=True).attrs["notes"])
@@ -118,6 +120,7 @@ def test_note_explains_why_docker_stats_shows_more_memory(record):
     assert count_notes(labkit.open_run(IN_TURNS)) == 0  # embedded servers
 
 
+@shares_samples
 def test_failover_has_all_request_figures():
     run = sample_of("failover")
     figures = labkit.frames.side_by_side(run).query("node == ''").set_index("metric").iloc[:, -1]

@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 import numpy as np
 import pytest
 from fixtures.command_line import invoke
-from fixtures.synthetic_runs import ARMS, MakeRun, sample_of
+from fixtures.synthetic_runs import ARMS, MakeRun, sample_of, shares_samples
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -245,6 +245,7 @@ def test_unchanged_code_passes_the_regression_example_with_five_runs_each() -> N
     assert verdicts.count_runs_to_pass(0.3, MIN_RUN_NOISE) == 5
 
 
+@shares_samples
 def test_failover_thresholds_check_lost_rows_and_outage() -> None:
     run = sample_of("durability-matrix")
     safe, unsafe = "ANY 1, on, kill-all-behind", "async, on, kill-all-behind"

@@ -134,11 +134,11 @@ def test_cpu_use_by_other_programs_adds_a_warning_and_changes_no_count(experimen
     """Only promotion-crash has no such warning, because its result does not depend on CPU load."""
 
     def beside(others: float) -> Answer:
-        run, used = sample_of(experiment), a_host_cpu(others=others, idle=0.0)
+        run, used = read_run(recorded.path), a_host_cpu(others=others, idle=0.0)
         run.record.blocks = [block.with_changes(host_cpu=used, disturbed=used.has_interference) for block in run.blocks]
         return checked(run)
 
-    recorded = shared_run(min((paths.sample_runs_folder() / experiment).iterdir()))
+    recorded = sample_of(experiment)
     was_quiet = all(block.disturbed is False for block in recorded.blocks)
     quiet, busy = checked(recorded) if was_quiet else beside(0.0), beside(0.9)
     assert "shared CPU" not in [doubt.tag for doubt in quiet.doubts]

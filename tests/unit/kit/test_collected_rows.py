@@ -2,7 +2,7 @@
 
 import nbformat
 import pytest
-from fixtures.synthetic_runs import ARMS, as_if_asked, sample_of
+from fixtures.synthetic_runs import ARMS, as_if_asked, sample_of, shares_samples
 from releases import saving
 
 import labkit
@@ -17,6 +17,7 @@ def write_notebook(path, runs):
     nbformat.write(nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell("", outputs=outputs)]), path)
 
 
+@shares_samples
 @pytest.mark.parametrize("experiment", ["concurrency-sweep", "read-scaling", "cpu-budget", "routing", "quorum-commit"])
 def test_every_throughput_of_an_experiment_is_collected(tmp_path, experiment):
     run = sample_of(experiment)
@@ -26,6 +27,7 @@ def test_every_throughput_of_an_experiment_is_collected(tmp_path, experiment):
     assert saving.find_parquet_errors({"collect": collected}) == {}
 
 
+@shares_samples
 def test_steps_of_a_sweep_are_points_of_one_series_for_each_arm(tmp_path):
     run = sample_of("concurrency-sweep")
     write_notebook(tmp_path / "a.ipynb", [run])

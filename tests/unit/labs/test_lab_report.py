@@ -5,7 +5,7 @@ import re
 import pytest
 from bs4 import BeautifulSoup
 from fixtures.read_findings import describe_comparisons
-from fixtures.synthetic_runs import ARMS
+from fixtures.synthetic_runs import ARMS, shares_samples
 
 import labkit
 from labkit.labs import lab_report, read_moves
@@ -23,6 +23,7 @@ def failed(make_run):
     return run
 
 
+@shares_samples
 def test_finding_has_the_main_reports_figures_and_omits_what_was_not_measured():
     run = labkit.open_run(IN_TURNS)
     sentences = describe_comparisons({"get-user": run})
@@ -46,6 +47,7 @@ def test_invalid_run_is_named_in_the_finding_and_gives_no_result(failed):
     assert "%" not in text
 
 
+@shares_samples
 def test_each_warning_appears_once_with_its_runs(failed):
     (output,) = lab_report.build_warnings({"a": failed, "valid": labkit.open_run(IN_TURNS), "b": failed})
     items = BeautifulSoup(output.data["text/html"], "html.parser")("li")

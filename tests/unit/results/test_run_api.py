@@ -97,6 +97,7 @@ def test_failed_requests_are_listed_and_fail_the_run(make_run: Callable[..., Run
     assert run.problem == "; ".join(run.answer.problems)
 
 
+@shares_samples
 def test_failover_time_series_includes_transactions_acknowledged_after_the_fault() -> None:
     run = labkit.open_run(KEPT_ALL)
     (trial,) = run._blocks_of(BuiltinFailoverBlock)
@@ -108,6 +109,7 @@ def test_failover_time_series_includes_transactions_acknowledged_after_the_fault
     )
 
 
+@shares_samples
 def test_verdict_is_falsy_for_lost_rows_and_still_compares_as_a_string() -> None:
     kept, lost = labkit.open_run(KEPT_ALL), labkit.open_run(LOST_ROWS)
     assert kept.passed
