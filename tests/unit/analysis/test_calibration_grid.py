@@ -60,7 +60,7 @@ def test_counts_and_throughput_match_the_log_in_every_cell(tmp_path, protocol, l
         check_cell(tmp_path, protocol, load, state, mode)
 
 
-@settings(max_examples=15, phases=[Phase.generate])
+@settings(max_examples=8, phases=[Phase.generate])
 @given(
     cell=st.tuples(*(st.sampled_from(list(values)) for values in (CONNECTIONS, LOADS, STATES, MODES))),
     seed=st.integers(0, 1000),

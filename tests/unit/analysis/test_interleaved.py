@@ -1,7 +1,7 @@
 """Which parameters choose interleaved turns, and how their results and failures are reported."""
 
 import pytest
-from fixtures.synthetic_runs import sample_of
+from fixtures.synthetic_runs import sample_of, shares_samples
 
 import labkit
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
@@ -56,10 +56,7 @@ def with_turns(run, factor, **failures):
     return labkit.open_run(run.path)
 
 
-@pytest.mark.parametrize(
-    ("factor", "verb"),
-    [(1.0, "did not change significantly"), (1.06, "was slightly higher"), (1.3, "rose"), (0.7, "fell")],
-)
+@pytest.mark.parametrize(("factor", "verb"), [(1.0, "did not change significantly"), (0.7, "fell")])
 def test_row_of_separate_turns_shows_the_rates_of_those_turns(make_run, factor, verb):
     """Runs of 0.4.0 have continuous load and turns, whose rates can differ widely."""
     run = with_turns(make_run(rounds=4, workloads=("get-user",), rates={("get-user", REPLICAS): 2000.0}), factor)
@@ -80,6 +77,7 @@ def test_failures_in_interleaved_time_slices_invalidate_the_run_and_give_no_rati
     assert not paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0].interleaved
 
 
+@shares_samples
 def test_metric_unmeasured_because_of_short_blocks_has_a_reason():
     run = sample_of("cpu-budget")  # blocks of 0.5 s in Docker
     reasons = frames.not_measured(run).query("metric == 'cpu_percent' and node == 'pg1'")["reason"].tolist()

@@ -22,7 +22,7 @@ REASON = "folios"
 def test_only_the_old_counter_is_not_measured(
     make_run: MakeRun, provider: str, source: str | None, is_measured: bool
 ) -> None:
-    run = make_run(rounds=1, workloads=("get-user",))
+    run = make_run(rounds=1, workloads=("get-user",), arms=("primary-only",))
     run.update(provider=provider, disk_write_source=source)
     t_ns = np.arange(0, run.blocks[-1].to_ns, SECOND // 2)
     with run.open_table_writer("samples", "writes") as part:

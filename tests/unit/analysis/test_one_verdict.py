@@ -1,11 +1,12 @@
 """The same change gets the same verdict and words in the terminal, the report, the table and the labs' findings."""
 
+import functools
 import itertools
 import re
 
 import pytest
 from bs4 import BeautifulSoup
-from fixtures.synthetic_runs import ARMS
+from fixtures.synthetic_runs import ARMS, Recipe, build
 
 import labkit
 from labkit._internal.names import INLINE_SCRIPT_NAME
@@ -69,16 +70,21 @@ def measure_arms(make_run):
     return measure
 
 
-@pytest.fixture
-def measure_pairs(make_run):
-    """Return a factory of separate runs on the primary and on the replicas, by step."""
+@pytest.fixture(scope="module")
+def measure_pairs(tmp_path_factory):
+    """Return a factory of separate runs on the primary and on the replicas, by step. Equal runs are shared."""
+    root = tmp_path_factory.mktemp("pairs")
+
+    @functools.cache
+    def record(arm, rate, seed):
+        return build(root, Recipe(workloads=QUERIES[:1], arms=(arm,), seed=seed, **SMALL | {"rate": rate}))
 
     def measure(case):
         _, factors = CHANGES[case]
         runs = {"before": [], "after": []}
         for seed, factor in enumerate(factors):
             for step, arm, rate in (("before", ARMS[0], 400 + seed), ("after", ARMS[1], 400 * factor)):
-                runs[step].append(make_run(workloads=QUERIES[:1], arms=(arm,), seed=seed, **SMALL | {"rate": rate}))
+                runs[step].append(record(arm, rate, seed))
         return runs
 
     return measure
@@ -105,16 +111,21 @@ def test_change_between_arms_has_one_verdict_everywhere(measure_arms, case):
     assert row.verdict == estimate_change(*LoadComparison(run).groups[0].loads, "requests_per_s").verdict == verdict
     assert (choose_row_colour(row) == "grey") == (verdict in ("about the same", "inconclusive"))
     terminal = " ".join(plain_text.render_summary(run.answer).split())
-    page = BeautifulSoup(labkit.report(run).read_text(encoding="utf-8"), "html.parser")
     lines = [describe({QUERIES[0]: run}).lines["Throughput"] for describe in (describe_lab_1, describe_lab_4)]
     cell = labkit.tables.side_by_side(run).loc[(QUERIES[0], "requests", "per second"), "change"]
-    for text in (terminal.partition("requests/s")[0], page.select_one("p.says").get_text(), *lines):
+    for text in (terminal.partition("requests/s")[0], run.answer.heading, *lines):
         if case == "no interval":
             assert not find_verbs(text), text
             assert text.count("may be noise") == 1
         else:
             assert find_verbs(text) == [VERBS[verdict]], text
             assert cell.replace("(", "(95 % CI ") in " ".join(text.split())
+
+
+def test_report_opens_with_the_heading_of_the_summary(measure_arms):
+    run = measure_arms("gain")
+    page = BeautifulSoup(labkit.report(run).read_text(encoding="utf-8"), "html.parser")
+    assert page.select_one("p.says").get_text().split() == run.answer.heading.split()
 
 
 @each_change

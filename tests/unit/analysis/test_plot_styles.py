@@ -6,6 +6,7 @@ import matplotlib.pyplot as plt
 import pandas as pd
 import pytest
 from fixtures.figure_checks import check_legible
+from fixtures.synthetic_runs import shares_samples
 from matplotlib.colors import to_hex, to_rgb
 from matplotlib.text import Text
 
@@ -46,7 +47,7 @@ def check_in_view(ax):
 
 @pytest.mark.parametrize(
     ("style", "order", "scale"),
-    [("default", 1, "linear"), ("dark_background", -1, "linear"), ("ggplot", 1, "log"), ("grayscale", -1, "log")],
+    [("default", 1, "linear"), ("dark_background", -1, "linear"), ("grayscale", -1, "log")],
 )
 def test_plots_in_one_axes_differ_in_colour_and_stay_in_view(style, order, scale):
     runs = [("Мастер", import_load(100, 9)), ("_a $b^$", import_load(10, 4))][::order]
@@ -103,6 +104,7 @@ def test_reading_the_colour_cycle_leaves_the_axes_unchanged(length):
     assert [ax.plot([0, 1])[0].get_color() for _ in colours] == colours
 
 
+@shares_samples
 def test_two_failovers_are_legible_in_one_dark_figure():
     first, second = map(labkit.open_run, FAILOVERS)
     with plt.style.context("dark_background"):

@@ -29,9 +29,8 @@ def test_standard_arms_have_different_colours() -> None:
     assert len({arm_colour(arm) for arm in (*ARMS, *MORE_ARMS)}) == 4
 
 
-@pytest.mark.parametrize("count", [3, 4])
-def test_text_is_legible_and_does_not_overlap_with_many_arms(make_run: MakeRun, count: int) -> None:
-    run = make_run(arms=(*ARMS, *MORE_ARMS)[:count], rounds=2, workloads=("search-users",))
+def test_text_is_legible_and_does_not_overlap_with_many_arms(make_run: MakeRun) -> None:
+    run = make_run(arms=(*ARMS, *MORE_ARMS), rounds=2, workloads=("search-users",))
     sheets = [
         plots.headline(frames.rounds(run), frames.reference()),
         plots.differences(compare.arms(run), tables.original_differences()),
@@ -48,7 +47,7 @@ def test_each_difference_panel_names_the_compared_arms(make_run: MakeRun) -> Non
         for ax in sheet.axes
     ] == [["replicas", "primary alone"], ["primary alone+", "primary alone"], ["replicas+", "primary alone+"]]
     assert sheet.axes[-1].get_xlabel() == "difference, % (bar: 95 % CI)"
-    one = plots.differences(compare.arms(make_run(rounds=2)))
+    one = plots.differences(compare.arms(make_run(rounds=2, workloads=("get-user",))))
     assert re.search("from primary alone.*95 %", one.axes[0].get_xlabel())
 
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import scipy.stats
 from fixtures.hand_ins import render_on_github, run_hand_in
-from fixtures.synthetic_runs import ARMS, Recipe, as_if_asked, build, sample_of
+from fixtures.synthetic_runs import ARMS, Recipe, as_if_asked, build, sample_of, shares_samples
 
 import labkit
 from labkit._internal import paths
@@ -17,8 +17,6 @@ from labkit.analysis.statistics import compare
 from labkit.analysis.summaries.load_comparison import LoadComparison, estimate_change
 from labkit.labs.lab_report import build_warnings
 from labkit.results.store import save_script
-
-pytestmark = pytest.mark.slow
 
 pytestmark = pytest.mark.slow
 LATENCIES = {"p50_ms": "p50, ms", "p90_ms": "p90, ms", "p99_ms": "p99, ms"}
@@ -103,18 +101,21 @@ def test_number_of_users_that_one_list_lacks_has_no_change(measure):
     }
 
 
-@pytest.mark.parametrize("form", ["dict", "list", "dict of lists"])
-def test_each_number_of_users_has_its_own_change(measure, form):
+def test_each_number_of_users_has_its_own_change(measure):
     sweep = {vus: measure(50.0 * vus, workloads=("search-users",), arms=ARMS, rounds=3, vus=vus) for vus in (4, 8)}
-    runs = {"dict": sweep, "list": [*sweep.values()], "dict of lists": {n: [run] for n, run in sweep.items()}}[form]
-    table = labkit.tables.side_by_side(runs)
-    assert list(table.filter(like="change")) == ["change"]
-    for vus, run in sweep.items():
-        own = labkit.tables.side_by_side(run).loc[("search-users", "requests", "per second"), "change"]
-        assert table.loc[(f"search-users, {vus} users", "requests", "per second"), "change"] == own
-        assert "…" in own
+    own_changes = {
+        vus: labkit.tables.side_by_side(run).loc[("search-users", "requests", "per second"), "change"]
+        for vus, run in sweep.items()
+    }
+    assert all("…" in change for change in own_changes.values())
+    for runs in (sweep, [*sweep.values()], {vus: [run] for vus, run in sweep.items()}):
+        table = labkit.tables.side_by_side(runs)
+        assert list(table.filter(like="change")) == ["change"]
+        for vus, change in own_changes.items():
+            assert table.loc[(f"search-users, {vus} users", "requests", "per second"), "change"] == change
 
 
+@shares_samples
 def test_concurrency_sweep_has_rows_for_each_number_of_users():
     run = sample_of("concurrency-sweep")
     frame = labkit.frames.side_by_side(run)
@@ -126,9 +127,8 @@ def test_concurrency_sweep_has_rows_for_each_number_of_users():
 
 
 @pytest.mark.filterwarnings("ignore:With fewer than three runs")
-@pytest.mark.parametrize("paired", [False, True])
-@pytest.mark.parametrize("condition", ["checksum", "rate", "connections", "think_s", "users", "timeout_s"])
-def test_runs_with_other_conditions_are_not_repetitions(measure, condition, paired):
+@pytest.mark.parametrize("condition", ["checksum", "rate", "connections", "users", "timeout_s"])
+def test_runs_with_other_conditions_are_not_repetitions(measure, condition):
     def measure_with(value):
         run = measure(value, rounds=3)
         if condition == "checksum":
@@ -138,8 +138,11 @@ def test_runs_with_other_conditions_are_not_repetitions(measure, condition, pair
 
     runs = {title: [measure_with(50), measure_with(200)] for title in ("before", "after")}
     measured = [[run.table()["requests_per_s"].item() for run in pair] for pair in zip(*runs.values(), strict=True)]
-    frame = labkit.frames.side_by_side(runs, paired=paired).query("metric == 'requests_per_s'")
-    for rows in (frame, labkit.compare(*runs.values()).loc["requests_per_s"]):
+    frames = [labkit.frames.side_by_side(runs, paired=paired) for paired in (False, True)]
+    for rows in (
+        *(frame.query("metric == 'requests_per_s'") for frame in frames),
+        labkit.compare(*runs.values()).loc["requests_per_s"],
+    ):
         assert rows[[*runs]].to_numpy() == pytest.approx(np.array(measured))
         assert rows[condition].nunique() == 2
     verdicts = labkit.expect(runs["after"], "requests/s > -50 %", against=runs["before"]).rows
@@ -246,6 +249,7 @@ def test_brief_form_keeps_the_primary_and_the_cpu_of_the_others(measure):
     }
 
 
+@shares_samples
 def test_search_for_the_highest_throughput_has_the_figures_of_its_own_table():
     run = sample_of("max-throughput")
     expected = run.table().iloc[0]

@@ -154,6 +154,7 @@ def test_compare_output_identifies_runs_a_and_b(tmp_path: Path) -> None:
     assert "A is 777bd0 · B is bda1f1" in page
 
 
+@shares_samples
 def test_compare_refusal_shows_each_summary_and_lists_comparable_experiments() -> None:
     done = invoke("compare", "3c6e03", "422c93")
     assert (done.exit_code, done.stdout) == (2, "")

@@ -23,11 +23,11 @@ from labkit.results.store import Run, RunStore
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(
-    ("module", "name"), [("frames", "rounds"), ("plots", "THROUGHPUT"), ("tables", "side_by_side")]
-)
-def test_public_modules_can_be_imported(module, name):
-    program = f"from labkit.{module} import {name}; import labkit; assert labkit.{module}.{name} is {name}"
+def test_public_modules_can_be_imported():
+    program = "\n".join(
+        f"from labkit.{module} import {name}; import labkit; assert labkit.{module}.{name} is {name}"
+        for module, name in [("frames", "rounds"), ("plots", "THROUGHPUT"), ("tables", "side_by_side")]
+    )
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 

@@ -73,9 +73,9 @@ def test_fail_if_raises_only_when_passed_as_a_keyword_argument() -> None:
         labkit.run("read-consistency", **disturbed)
 
 
-@pytest.mark.parametrize("looks", ["dir(labkit)", "freezegun.freeze_time().start()"])
-def test_introspecting_the_package_does_not_import_pandas(looks: str) -> None:
-    program = f"import sys, freezegun, labkit; {looks}; assert 'pandas' not in sys.modules"
+def test_introspecting_the_package_does_not_import_pandas() -> None:
+    program = "import sys, freezegun, labkit; dir(labkit); freezegun.freeze_time().start(); "
+    program += "assert 'pandas' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 

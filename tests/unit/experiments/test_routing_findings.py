@@ -8,11 +8,8 @@ import numpy as np
 import pandas as pd
 import pytest
 from fixtures.run_records import a_host, a_host_cpu, a_load, a_server
-from fixtures.synthetic_runs import sample_of
-from hypothesis import HealthCheck, given, settings
-from hypothesis import strategies as st
+from fixtures.synthetic_runs import sample_of, shares_samples
 
-from labkit._internal import paths
 from labkit.analysis import export
 from labkit.analysis.statistics import compare
 from labkit.experiments.routing import figures, findings
@@ -25,7 +22,7 @@ from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.experiments.routing.summary import build_summary_chart
 from labkit.results.schema import OUTCOMES, FaultImpact, RouteBlock
-from labkit.results.store import Run, RunStore, read_run
+from labkit.results.store import Run, RunStore
 
 pytestmark = pytest.mark.slow
 
@@ -131,8 +128,7 @@ def test_route_that_stopped_early_is_shown_with_the_rate_of_round_robin_in_its_r
     assert change == "−20"
 
 
-@settings(max_examples=8, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
-@given(st.tuples(*[st.sampled_from([800, 1000, 1200])] * 3))
+@pytest.mark.parametrize("rates", [(1000, 1000, 1200), (1200, 800, 1000), (1000, 800, 800)])
 def test_summary_claims_only_significant_differences_between_balancers(run_of: RunOf, rates: tuple[int, ...]) -> None:
     others = dict(zip((BALANCED, "envoy-leastconn", "libpq"), rates, strict=True))
     found = run_of({"round-robin": 1000} | others).answer
@@ -145,8 +141,9 @@ def test_summary_claims_only_significant_differences_between_balancers(run_of: R
             assert (f"fewer reads with {route}" in found.says) == (shown == "worse")
 
 
+@shares_samples
 def test_summary_states_when_downtime_is_summed_over_several_failures() -> None:
-    run = read_run(min((paths.sample_runs_folder() / "routing").iterdir()))
+    run = sample_of("routing")
     reads = summarize_failure_trials(run).query("route == 'round-robin'")
     reads = reads[~reads["trouble"].map(is_write_trial)]
     assert run.answer.adds.startswith(f"Summed over {len(reads)} failures")

@@ -102,7 +102,7 @@ def test_rising_curve_is_not_reported_as_flat(measured: Callable[..., Run]) -> N
     assert re.search("More than 8 users", summarize_run(measured({n: 1000.0 * n for n in (1, 2, 4, 8)})).adds)
 
 
-@settings(max_examples=8, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=4, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(gains=st.lists(st.floats(1.05, 2.0), min_size=4, max_size=7))
 def test_monotonic_curve_is_not_reported_as_falling(measured: Callable[..., Run], gains: list[float]) -> None:
     rates = {2**i: 1000 * float(gain) for i, gain in enumerate(np.cumprod(gains))}

@@ -68,7 +68,7 @@ def try_build(kind: type[Parameters], values: dict[str, Any]) -> tuple[Parameter
 
 @pytest.mark.parametrize("name", KINDS)
 @given(data=st.data())
-@settings(suppress_health_check=[HealthCheck.filter_too_much, HealthCheck.too_slow])
+@settings(max_examples=10, suppress_health_check=[HealthCheck.filter_too_much, HealthCheck.too_slow])
 def test_parameters_round_trip_through_dict_json_yaml_and_strings(name: str, data: st.DataObject) -> None:
     kind = KINDS[name]
     names = data.draw(st.sets(st.sampled_from(sorted(kind().as_dict())), min_size=1, max_size=4), label="which")

@@ -13,27 +13,29 @@ from pytest_labkit import _read_options
 def test_plugin_options_are_parsed(pytestconfig):
     assert _read_options(pytestconfig) == (1, {"work_mem": "5MB"})
 """
+RUN_EACH_FOLDER = """
+import sys, pytest
+slow_plugins = ["-pno:schemathesis", "-pno:faker", "-pno:locust", "-pno:hypothesispytest"]
+sys.exit(max(pytest.main([*slow_plugins, folder]) for folder in sys.argv[1:]))
+"""
+# file, table, labkit_replicas, labkit_settings
+STRINGS = [
+    ("pytest.ini", "pytest", "1", "work_mem = 5MB"),
+    ("pyproject.toml", "tool.pytest.ini_options", "1", '["work_mem = 5MB"]'),
+]
+NATIVE_TOML = [
+    ("pyproject.toml", "tool.pytest", "1", '"work_mem = 5MB"'),
+    ("pyproject.toml", "tool.pytest", '"1"', '["work_mem = 5MB"]'),
+    ("pytest.toml", "pytest", "1", '{ work_mem = "5MB" }'),
+]
 
 
-@pytest.mark.parametrize(
-    ("file", "table", "replicas", "settings"),
-    [
-        ("pytest.ini", "pytest", "1", "work_mem = 5MB"),
-        ("pyproject.toml", "tool.pytest.ini_options", "1", '["work_mem = 5MB"]'),
-        ("pyproject.toml", "tool.pytest", "1", '"work_mem = 5MB"'),
-        ("pyproject.toml", "tool.pytest", '"1"', '["work_mem = 5MB"]'),
-        ("pytest.toml", "pytest", "1", '{ work_mem = "5MB" }'),
-    ],
-)
-def test_plugin_options_accept_strings_and_native_toml_values(
-    file: str, table: str, replicas: str, settings: str, tmp_path: Path
-) -> None:
-    if file.endswith(".toml") and table.endswith("pytest") and pytest.version_tuple < (9,):
-        pytest.skip("native TOML needs pytest 9")
-    (tmp_path / file).write_text(f"[{table}]\nlabkit_replicas = {replicas}\nlabkit_settings = {settings}\n")
-    (tmp_path / "test_it.py").write_text(TEST)
-    slow_plugins = ["-pno:schemathesis", "-pno:faker", "-pno:locust", "-pno:hypothesispytest"]
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", *slow_plugins], cwd=tmp_path, capture_output=True, text=True, timeout=120
-    )
+def test_plugin_options_accept_strings_and_native_toml_values(tmp_path: Path) -> None:
+    forms = STRINGS + NATIVE_TOML if pytest.version_tuple >= (9,) else STRINGS
+    for number, (file, table, replicas, settings) in enumerate(forms):
+        (folder := tmp_path / str(number)).mkdir()
+        (folder / file).write_text(f"[{table}]\nlabkit_replicas = {replicas}\nlabkit_settings = {settings}\n")
+        (folder / f"test_form_{number}.py").write_text(TEST)
+    command = [sys.executable, "-c", RUN_EACH_FOLDER, *tmp_path.iterdir()]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stdout

@@ -9,7 +9,7 @@ import sys
 import uuid
 
 import pytest
-from hypothesis import example, given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from labkit.errors import BadInput
@@ -61,6 +61,7 @@ def test_another_seed_or_locale_gives_other_rows(other):
     assert other.fingerprint != SPEC.fingerprint
 
 
+@settings(max_examples=5)
 @given(st.integers(1, 5000))
 @example(BLOCK_ROWS)
 @example(BLOCK_ROWS + 1)

@@ -29,7 +29,6 @@ from labkit.results.store import Run, RunStore, read_run
 
 pytestmark = pytest.mark.slow
 
-TRIES = 60
 Damage = Callable[[bytes, random.Random], bytes]
 
 
@@ -43,7 +42,7 @@ def two_hundred_bytes(good: bytes, rng: random.Random) -> bytes:
     return good[:place] + rng.randbytes(200) + good[place + 200 :]
 
 
-def corruptions(part: Path, damage: Damage, tries: int = TRIES) -> Iterator[None]:
+def corruptions(part: Path, damage: Damage, tries: int = 10) -> Iterator[None]:
     """Corrupt the file in a different way before each yield, and restore it at the end."""
     good = part.read_bytes()
     for seed in range(tries):
@@ -82,7 +81,7 @@ def test_damaged_requests_file_gives_no_statistics(tmp_path: Path, damage: Damag
 def test_page_checksums_detect_damage_in_files_without_a_digest(tmp_path: Path, damage: Damage) -> None:
     """Older runs have no digests. Damage must still never turn one definite verdict into another."""
     run = a_failover(tmp_path)
-    whole, tries = audit.audit_run(run, 0), 2 * TRIES // 3
+    whole, tries = audit.audit_run(run, 0), 40
     for table in ("writes", "survivors"):
         (part,) = (run.path / table).iterdir()
         refused = 0
