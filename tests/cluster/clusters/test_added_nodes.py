@@ -37,6 +37,7 @@ def list_slots(node: Node) -> list[str]:
     return query(node, "SELECT slot_name FROM pg_replication_slots")
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_copy_of_a_replica_becomes_a_member_under_its_own_name(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1)
     primary, replica = cluster.nodes
@@ -91,8 +92,8 @@ def test_copy_of_a_replica_becomes_a_member_under_its_own_name(make_cluster: Mak
             use()
 
 
-def test_subscriber_survives_down_and_takes_its_slot_along_when_removed(make_cluster, caplog):
-    cluster = make_cluster(replicas=1, settings={"wal_level": "logical"})
+def test_subscriber_survives_down_and_takes_its_slot_along_when_removed(make_configured_cluster, caplog):
+    cluster = make_configured_cluster(replicas=1, settings={"wal_level": "logical"})
     primary, subscriber = cluster.primary(), cluster.add_node("subscriber", initdb=True)
     assert cluster.add_node("subscriber", initdb=True) is subscriber
     for node in (primary, subscriber):
@@ -120,8 +121,10 @@ def test_subscriber_survives_down_and_takes_its_slot_along_when_removed(make_clu
     assert list_slots(primary) == []
 
 
-def test_restored_server_reports_a_missed_target_and_leaves_its_source_alone(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(replicas=0, settings={"archive_mode": "on"})
+def test_restored_server_reports_a_missed_target_and_leaves_its_source_alone(
+    make_configured_cluster: MakeCluster,
+) -> None:
+    cluster = make_configured_cluster(replicas=0, settings={"archive_mode": "on"})
     primary, restored, archive = cluster.primary(), cluster.add_node("restored"), cluster.directory("archive")
     with pytest.raises(ClusterError, match="archive_command is empty"):
         cluster.wait_for_archive()
@@ -174,8 +177,8 @@ def test_restored_server_reports_a_missed_target_and_leaves_its_source_alone(mak
     assert (restored.control.running(), archive.exists()) == (False, False)
 
 
-def test_pg_createsubscriber_turns_a_base_backup_into_a_subscriber(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(replicas=0, settings={"wal_level": "logical"})
+def test_pg_createsubscriber_turns_a_base_backup_into_a_subscriber(make_configured_cluster: MakeCluster) -> None:
+    cluster = make_configured_cluster(replicas=0, settings={"wal_level": "logical"})
     primary, node = cluster.primary(), cluster.add_node("sub")
     if not get_embedded_server(node).has_program("pg_createsubscriber"):
         pytest.skip("needs PostgreSQL 17")

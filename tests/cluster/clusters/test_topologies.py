@@ -57,6 +57,7 @@ def assert_sampled_lag(run, name, earlier, later):
     assert 0 < last.lag_s <= later.lag_s
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_a_cascade_is_healthy_and_lags_behind_the_primary(make_cluster):
     cluster = make_cluster(replicas=3)
     primary, middle, inner, leaf = cluster.nodes
@@ -102,8 +103,10 @@ def list_subscription_errors(cluster):
     return [line for line in format_cluster_status([status]) if "subscription " in line]
 
 
-def test_a_subscriber_lags_from_a_conflict_on_and_is_never_a_primary(make_cluster):
-    cluster = make_cluster(replicas=0, settings={"wal_level": "logical", "wal_retrieve_retry_interval": "200ms"})
+def test_a_subscriber_lags_from_a_conflict_on_and_is_never_a_primary(make_configured_cluster):
+    cluster = make_configured_cluster(
+        replicas=0, settings={"wal_level": "logical", "wal_retrieve_retry_interval": "200ms"}
+    )
     primary, subscriber = cluster.primary(), cluster.add_node("subscriber", initdb=True)
     cluster.add_node("empty")
     for table in ("healthy", "notes"):
@@ -162,8 +165,8 @@ def test_a_subscriber_lags_from_a_conflict_on_and_is_never_a_primary(make_cluste
     assert lag.state == "disconnected"
 
 
-def test_an_external_subscriber_is_in_lag_status_and_plots_under_the_name_of_its_slot(make_cluster):
-    cluster = make_cluster(replicas=0, settings={"wal_level": "logical", "synchronous_commit": "on"})
+def test_an_external_subscriber_is_in_lag_status_and_plots_under_the_name_of_its_slot(make_configured_cluster):
+    cluster = make_configured_cluster(replicas=0, settings={"wal_level": "logical", "synchronous_commit": "on"})
     primary = cluster.primary()
     assert cluster.lag() == []
     lsn = int(primary.sql("SELECT lsn - '0/0' AS n FROM pg_create_logical_replication_slot('far', 'pgoutput')").n[0])
@@ -181,8 +184,8 @@ def test_an_external_subscriber_is_in_lag_status_and_plots_under_the_name_of_its
 
 
 @pytest.mark.parametrize("login", [{}, {"dbname": "postgres"}], ids=["own database", "other database"])
-def test_a_subscriber_has_unknown_lag_until_its_table_copy_succeeds(make_cluster, caplog, login):
-    cluster = make_cluster(replicas=0, settings={"wal_level": "logical"})
+def test_a_subscriber_has_unknown_lag_until_its_table_copy_succeeds(make_configured_cluster, caplog, login):
+    cluster = make_configured_cluster(replicas=0, settings={"wal_level": "logical"})
     primary, subscriber = cluster.primary(), cluster.add_node("subscriber", initdb=True)
     subscriber.configure({"wal_retrieve_retry_interval": "200ms"})
     create_table = "CREATE TABLE notes (id int PRIMARY KEY); INSERT INTO notes VALUES (1)"

@@ -53,6 +53,7 @@ def test_settings_are_kept_until_replaced_and_a_failed_change_is_undone(
     assert read_settings(cleared) == [{"wal_level": "replica", "work_mem": "8MB", "fsync": "on"}] * 2
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_stopped_cluster_survives_bad_settings_and_a_run_reports_the_kept_ones(
     make_cluster: MakeCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -70,6 +71,7 @@ def test_stopped_cluster_survives_bad_settings_and_a_run_reports_the_kept_ones(
     wait_until(lambda: leased.primary().settings(["work_mem"]) == {"work_mem": "8MB"}, 30, "the reload")
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_up_warns_of_overridden_settings_and_of_a_delayed_replica(
     make_cluster: MakeCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
