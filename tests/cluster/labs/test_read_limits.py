@@ -19,21 +19,18 @@ from labkit.labs.read_finding import chart_comparisons
 from labkit.results.schema.run_record import ArmBackend
 
 pytestmark = pytest.mark.usefixtures("lab_data")
-LOOK_UP = "SELECT name FROM users WHERE id = 7"
+LOOK_UP = "SELECT pg_sleep(0.005)"  # keeps a connection busy, but not the CPU
 
 
 @pytest.fixture(scope="module")
 def servers():
     with labkit.cluster(replicas=1) as cluster:
-        cluster.primary().sql("CREATE TABLE users (id int PRIMARY KEY, name text)")
-        cluster.primary().sql("INSERT INTO users SELECT i, 'Ann' FROM generate_series(1, 30000) i")
-        cluster.primary().sql("ANALYZE users")
-        cluster.wait_for_catchup()
         yield cluster
 
 
 def load_look_ups(servers, on, users):
-    run = labkit.load_test(servers, LOOK_UP, on=on, setup="none", vus=users, connections=users, duration_s=2.5)
+    sizes = {"vus": users, "connections": users, "duration_s": 1.25, "sample_interval_s": 0.5}
+    run = labkit.load_test(servers, LOOK_UP, on=on, setup="none", **sizes)
     served_by, scans = "primary" if on == "primary" else "replicas", {"primary": 1.0, "all": 0.5, "replicas": 0.0}[on]
     store_load_facts(run, {"served_by": {"script": served_by}, "primary": {"script": scans}})
     return run
@@ -79,7 +76,7 @@ def test_a_primary_that_still_serves_reads_is_named_with_its_cpu_use(loads):
 
 
 def test_a_quota_comparison_of_few_requests_gives_their_number(servers, loads):
-    few, many = labkit.load_test(servers, LOOK_UP, vus=1, think_s=0.1, duration_s=1, setup="none"), loads["all", 8]
+    few, many = labkit.load_test(servers, LOOK_UP, vus=1, think_s=0.1, duration_s=0.5, setup="none"), loads["all", 8]
     assert f"as few as {few.requests().in_table.sum()} " in describe_quota_comparison({"before": few, "after": many})
     assert "as few as" not in describe_quota_comparison({"before": loads["primary", 4], "after": many})
 
