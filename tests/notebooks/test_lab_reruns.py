@@ -9,7 +9,9 @@ import sys
 import nbformat
 import pytest
 from fixtures.hand_ins import run_hand_in
+from fixtures.homework import SHORT_LAB_2
 from fixtures.lab_sessions import open_lab
+from fixtures.papermill_jobs import edit_code
 from nbclient.exceptions import CellExecutionError
 
 import labkit
@@ -143,9 +145,7 @@ def test_reruns_of_lab_2_in_a_front_end_without_cell_ids(tmp_path):
 
 def test_lab_2_reports_a_stale_promotion_and_a_failed_control_and_notices_its_rerun(tmp_path):
     with open_lab(2, tmp_path, sends_ids=True, mode="FIRST 1", vus=2, duration_s=0) as lab:
-        for old, new in {"last.promote()": "last.kill()", FRESHEST: STALE}.items():
-            cell = lab.find(old)
-            cell.source = cell.source.replace(old, new)
+        edit_code(lab.notebook, SHORT_LAB_2 | {"last.promote()": "last.kill()", FRESHEST: STALE})
         lab.run_range()
         report, _ = export(lab, tmp_path)
         assert re.search(r"lost [1-9]\S* of .* stale replica promoted\. .* asynchronous \w+ failed", report)
