@@ -74,7 +74,10 @@ def check_renderers(run, idle=()):
     return {metric.key for metric, _ in list_sampled(METRICS)}
 
 
-@pytest.mark.parametrize("experiment", ["cpu-budget", "service", "failover"])
+@pytest.mark.parametrize(
+    "experiment",
+    ["failover", *(pytest.param(name, marks=pytest.mark.before_release) for name in ("cpu-budget", "service"))],
+)
 def test_stored_run(experiment):
     run = sample_of(experiment)
     if experiment != "failover":  # Only the first arm is checked, so do not analyse the others.

@@ -27,6 +27,7 @@ def test_factor_of_one_is_shown_with_a_decimal(factor: float, shown: str) -> Non
     assert shown in GuessResult(read_scaling.LESSON.questions[0], "", MeasuredAnswer(factor, "")).heading
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.parametrize("kept", ["losing == 0", "mode == 'async'", "mode == 'ANY 1' and level == 'on'"])
 def test_question_on_lost_rows_has_no_answer_without_losses_or_with_one_commit_mode(

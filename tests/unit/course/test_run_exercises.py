@@ -74,6 +74,7 @@ def test_a_prediction_is_compared_with_the_run(expect: Callable[..., None]) -> N
     assert any("You expected" in note and "1.5" in note for note in open_run(sample("quorum-commit")).answer.notes)
 
 
+@pytest.mark.before_release
 def test_prediction_is_still_graded_after_later_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The later runs are one without a prediction and one that was interrupted immediately."""
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
@@ -114,6 +115,7 @@ def test_run_parameters_cannot_be_changed(tmp_path: Path) -> None:
     assert judged("predict-the-outage", "--run", str(run.path)) == [False]
 
 
+@pytest.mark.before_release
 def test_check_command_with_again_regrades_the_last_answer_on_the_same_run() -> None:
     run = sample("read-scaling")
     refused = invoke("check", "repeat-a-run", "--again")
@@ -133,6 +135,7 @@ def test_bundled_sample_runs_are_not_graded_by_default(tmp_path: Path, monkeypat
     assert "LABKIT_DATA" in done.output
 
 
+@pytest.mark.before_release
 def test_pool_size_answer_is_graded_against_the_measured_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
     run = ["--run", sample("service")]
     monkeypatch.setattr(
@@ -224,12 +227,14 @@ def test_exercise_on_promoting_the_other_replica_rejects_a_run_where_it_had_ever
     assert re.search("not show.*other replica", done.output)
 
 
+@pytest.mark.before_release
 def test_exercise_on_counting_false_positives_accepts_exactly_one_count() -> None:
     run = sample("measuring-honestly")
     right = [many for many in range(9) if judged("count-the-false-alarms", str(many), "--run", run) == [True]]
     assert len(right) == 1
 
 
+@pytest.mark.before_release
 def test_capacity_exercise_requires_a_rate_that_is_sustainable_and_not_too_low() -> None:
     run = open_run(sample("max-throughput"))
     rate, where = run.record.found_per_s, ("--run", str(run.path))
@@ -239,6 +244,7 @@ def test_capacity_exercise_requires_a_rate_that_is_sustainable_and_not_too_low()
     assert judged("promise-a-rate", f"{rate / 2:.0f}", *where) == [True, False]
 
 
+@pytest.mark.before_release
 def test_plateau_exercise_requires_the_user_count_where_throughput_levels_off(monkeypatch: pytest.MonkeyPatch) -> None:
     curve = pd.DataFrame({"arm": "primary-only", "vus": [1, 4, 16, 64, 256], "requests_per_s": [10, 38, 99, 100, 97]})
     monkeypatch.setattr(sweep, "compute_stats_by_user_count", lambda _: curve)
@@ -265,6 +271,7 @@ def test_durability_exercises_require_a_safe_mode_and_a_nonzero_loss_bound(monke
     assert "not one of async/local" in invoke("check", "pay-for-safety", "ANY 1", *where).output
 
 
+@pytest.mark.before_release
 def test_routing_exercise_accepts_the_routing_methods_with_least_downtime(monkeypatch: pytest.MonkeyPatch) -> None:
     seconds = {"libpq": 4.0, "haproxy-leastconn": 1.2, "round-robin": 1.25, "pgpool-session": 9.0}
     known = pd.DataFrame({"route": list(seconds), "bad_s": list(seconds.values())})
@@ -273,6 +280,7 @@ def test_routing_exercise_accepts_the_routing_methods_with_least_downtime(monkey
     assert right == [[False], [True], [True], [False]]
 
 
+@pytest.mark.before_release
 def test_anomaly_predictions_are_graded_per_policy(expect: Callable[..., None]) -> None:
     run = open_run(sample("read-consistency"))
     found = compute_anomaly_rates(run).query("scenario == 'steady' and verdict == 'seen'")
@@ -289,6 +297,7 @@ def test_anomaly_predictions_are_graded_per_policy(expect: Callable[..., None]) 
     assert judged("foresee-the-anomalies", *where) == [True] * len(ANOMALIES)
 
 
+@pytest.mark.before_release
 def test_anomaly_exercise_needs_a_prediction_every_policy_and_an_anomaly(
     consistency_run: Callable[..., Run],
 ) -> None:
@@ -316,6 +325,7 @@ def test_exercise_on_the_longest_failover_phase_is_graded_for_the_named_manager(
         judge(run, ["repmgr", "notice"])
 
 
+@pytest.mark.before_release
 def test_single_change_exercise_needs_three_runs_per_group_one_change_and_an_effect(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -330,6 +340,7 @@ def test_single_change_exercise_needs_three_runs_per_group_one_change_and_an_eff
     assert judged("change-one-thing", "1,2,3", "4,5,6", *where) == [True, True, True]
 
 
+@pytest.mark.before_release
 def test_exercise_on_designing_an_experiment_requires_a_custom_script(expect: Callable[..., None]) -> None:
     where = ("--run", sample("read-scaling"))
     assert judged("ask-your-own-question", *where) == [False, True, True, True]
@@ -339,6 +350,7 @@ def test_exercise_on_designing_an_experiment_requires_a_custom_script(expect: Ca
     assert judged("ask-your-own-question", *where) == [True, True, True, True]
 
 
+@pytest.mark.before_release
 def test_exercise_on_checking_responses_requires_an_expect_directive_in_the_script(
     expect: Callable[..., None], tmp_path: Path
 ) -> None:
@@ -356,6 +368,7 @@ def test_exercise_on_checking_responses_requires_an_expect_directive_in_the_scri
         assert judged("look-at-the-answers", *where) == [checks, True]
 
 
+@pytest.mark.before_release
 def test_expect_directive_added_after_the_run_is_rejected(expect: Callable[..., None], tmp_path: Path) -> None:
     copied = shutil.copytree(sample("read-scaling"), tmp_path / "read-scaling" / "own")
     run = store.open_run(str(copied), "read-scaling")  # the one that the check opens
@@ -374,6 +387,7 @@ def test_expect_directive_added_after_the_run_is_rejected(expect: Callable[..., 
     assert "checksum" in done.output
 
 
+@pytest.mark.before_release
 def test_repeatability_exercise_requires_equal_parameters_and_the_measured_difference(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

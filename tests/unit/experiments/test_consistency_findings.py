@@ -171,6 +171,7 @@ def test_rare_anomaly_is_shown_as_a_count_with_an_upper_bound_on_its_rate(consis
     )
 
 
+@pytest.mark.before_release
 @settings(max_examples=15, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.tuples(st.sampled_from([0, 700, CHANCES]), st.sampled_from([0, 1, 700])), min_size=2, max_size=2))
 def test_policy_is_not_reported_as_safe_if_it_missed_a_write_or_had_too_few_reads(

@@ -32,6 +32,7 @@ def test_summary_matches_the_speedup_table(sample: Run) -> None:
     assert "shared CPU" in said.adds
 
 
+@pytest.mark.before_release
 @settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(limited=RATIOS, shared=RATIOS)
 def test_summary_claims_a_speedup_per_cpu_budget_only_if_its_interval_supports_it(
@@ -65,12 +66,14 @@ def test_two_rounds_give_no_speedup_estimate(make_run: MakeRun) -> None:
     assert np.isnan(heights[1])
 
 
+@pytest.mark.before_release
 def test_summary_heading_names_its_workload_when_there_are_several(make_run: MakeRun) -> None:
     run = as_if_asked(make_run(rounds=4, rates={("get-user", "replicas-round-robin"): 2000.0}), "cpu-budget")
     assert "get-user" in run.answer.says
     assert [row.label.partition(",")[0] for row in run.answer.rows] == ["get-user", "search-users"]
 
 
+@pytest.mark.before_release
 def test_attached_servers_are_not_compared_with_the_reference_report(make_run: MakeRun) -> None:
     run = as_if_asked(make_run(rounds=4, workloads=("get-user",)), "cpu-budget")
     assert "2023" in str(run_answers.verdicts(run))
@@ -78,6 +81,7 @@ def test_attached_servers_are_not_compared_with_the_reference_report(make_run: M
     assert "2023" not in str(run_answers.verdicts(run))
 
 
+@pytest.mark.before_release
 def test_nothing_is_compared_without_the_primary_only_arm(make_run: MakeRun) -> None:
     run = as_if_asked(make_run(rounds=4, workloads=("get-user",)), "cpu-budget")
     run.update(blocks=[block for block in run.blocks if block.arm != "primary-only"])

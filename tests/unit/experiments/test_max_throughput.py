@@ -72,6 +72,7 @@ def test_summary_reports_pass_counts_at_the_maximum_rate_and_the_next_rate(searc
     assert "30 ms" in search.answer.next[1].answer
 
 
+@pytest.mark.before_release
 def test_found_rate_is_a_lower_bound_when_no_higher_rate_failed(search: Run) -> None:
     search.set_status("complete")
     search.update(blocks=search.blocks[:1], found_per_s=500.0)
@@ -80,6 +81,7 @@ def test_found_rate_is_a_lower_bound_when_no_higher_rate_failed(search: Run) -> 
     assert "`rate_high`" in search.answer.next[1].answer
 
 
+@pytest.mark.before_release
 def test_trials_are_matched_to_the_found_rate_despite_rounding_error(search: Run) -> None:
     search.set_status("complete")
     held, failed, _ = search.blocks
@@ -91,10 +93,12 @@ def test_trials_are_matched_to_the_found_rate_despite_rounding_error(search: Run
     assert len(findings.tabulate_main_metrics(search)) == 1
 
 
+@pytest.mark.before_release
 def test_failure_reasons_are_not_truncated_in_the_table(search: Run) -> None:
     assert ", ".join(REASONS) in findings.tabulate_results(search)._repr_html_()
 
 
+@pytest.mark.before_release
 def test_trial_interrupted_during_warm_up_is_left_out_of_the_table(search: Run) -> None:
     (last,) = search.blocks[-1:]
     search.update(blocks=[*search.blocks[:-1], last.with_changes(to_ns=last.warm_until_ns - 1)])

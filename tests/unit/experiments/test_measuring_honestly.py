@@ -76,6 +76,7 @@ def test_summary_claims_coordinated_omission_only_when_the_closed_loop_hid_the_s
     assert honest.answer.says.startswith(says)
 
 
+@pytest.mark.before_release
 def test_summary_is_inconclusive_when_no_stall_was_recorded(honest: Run) -> None:
     honest.record.events = None  # older runs did not count their events
     honest.update(blocks=[b.with_changes(round=3) if b.arm == "A" else b for b in honest._blocks_of(LoadBlock)])
@@ -88,11 +89,13 @@ def test_summary_is_inconclusive_when_no_stall_was_recorded(honest: Run) -> None
     assert "stall" not in drawn.html()
 
 
+@pytest.mark.before_release
 def test_violation_of_littles_law_gives_a_warning(honest: Run) -> None:
     honest.update(blocks=[b.with_changes(vus=60.0) if b.arm == "50 users" else b for b in honest._blocks_of(LoadBlock)])
     assert re.search("Little's law.*17 %", str(read_run(honest.path).answer.doubts))
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(("wrong", "chance"), [(1, True), (30, False)])
 def test_excess_false_positives_are_reported_as_too_narrow_intervals(
     honest: Run, monkeypatch: pytest.MonkeyPatch, wrong: int, chance: bool
@@ -108,6 +111,7 @@ def test_excess_false_positives_are_reported_as_too_narrow_intervals(
     assert ("too narrow" not in answer) == chance
 
 
+@pytest.mark.before_release
 def test_detectable_difference_is_half_the_interval_width(honest: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     limits = {"relative_low": [-0.02, -0.04, -0.03], "relative_high": [0.02, 0.04, 0.05]}
     monkeypatch.setattr(

@@ -61,6 +61,7 @@ def theory_of(run: Run) -> list[str]:
     return list(pool_size.tabulate_queueing_model_fit(run).iloc[:, 0])
 
 
+@pytest.mark.before_release
 def test_a_single_pool_size_is_drawn_but_not_called_sufficient(sweep: Sweep) -> None:
     run = sweep({16: 200.0})
     sizes = pool_size.find_smallest_sufficient_pool_size(pool_size.tabulate_throughput_by_round_and_size(run))
@@ -86,6 +87,7 @@ def test_throughput_loss_of_an_oversized_pool_is_reported(sweep: Sweep) -> None:
     assert re.search(r"With 64 there are 3\d % fewer", build_pool_size_follow_up(sweep(a_pool(crowding=0.004))).answer)
 
 
+@pytest.mark.before_release
 def test_noisy_rounds_make_the_sufficient_size_inconclusive(sweep: Sweep) -> None:
     run = sweep(a_pool(), noise=0.2)
     assert (
@@ -99,6 +101,7 @@ def test_noisy_rounds_make_the_sufficient_size_inconclusive(sweep: Sweep) -> Non
     assert fits.startswith("unknown")
 
 
+@pytest.mark.before_release
 def test_largest_tried_size_is_reported_only_as_a_lower_bound(sweep: Sweep) -> None:
     run = sweep({size: 20.0 * size for size in (1, 2, 4, 8)})
     assert (
@@ -110,6 +113,7 @@ def test_largest_tried_size_is_reported_only_as_a_lower_bound(sweep: Sweep) -> N
     assert build_pool_size_follow_up(run).answer.startswith("At least 8")
 
 
+@pytest.mark.before_release
 def test_too_small_a_pool_is_rarely_reported_as_sufficient() -> None:
     """Worst case: every other size gives a tenth less throughput than size 16."""
     rng, truth = np.random.default_rng(1), np.where(np.array(SIZES) == 16, 1 + 1.01 * pool_size.MIN_GAIN, 1.0)
@@ -122,6 +126,7 @@ def test_too_small_a_pool_is_rarely_reported_as_sufficient() -> None:
     assert found.count(16) > 45
 
 
+@pytest.mark.before_release
 def test_poorly_fitting_queueing_model_gives_no_prediction(sweep: Sweep) -> None:
     run = sweep(dict(zip(SIZES, (90, 150, 80, 190, 190, 100, 190), strict=True)))
     assert build_pool_size_follow_up(run).answer.startswith("8 per node")

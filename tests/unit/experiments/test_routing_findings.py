@@ -111,6 +111,7 @@ def test_slower_balancer_is_reported_as_worse_with_its_cpu_cost(run_of: RunOf) -
     assert [str(each) for each in differs.differs] == [f"route: round-robin → {BALANCED}"]
 
 
+@pytest.mark.before_release
 def test_small_significant_gain_is_slight_and_no_reason_to_choose_a_route(run_of: RunOf) -> None:
     run = run_of({"round-robin": 1000, BALANCED: 1050})
     assert [row.significant_direction for row in run.answer.rows] == ["better"]
@@ -118,6 +119,7 @@ def test_small_significant_gain_is_slight_and_no_reason_to_choose_a_route(run_of
     assert set(findings.tabulate_recommended_routes(run)["take"]) == {"round-robin"}
 
 
+@pytest.mark.before_release
 def test_route_that_stopped_early_is_shown_with_the_rate_of_round_robin_in_its_rounds(run_of: RunOf) -> None:
     run = run_of({"round-robin": 1000, BALANCED: 800})
     run.update(blocks=[*run.blocks, _normal(run, len(run.blocks), "round-robin", 4, 2000, 0.5)])
@@ -185,6 +187,7 @@ def test_failure_trials_rank_routing_methods_and_are_excluded_from_steady_state_
     assert rows["route"].tolist() == ["round-robin", "libpq"] * 2
 
 
+@pytest.mark.before_release
 def test_run_without_failure_trials_reports_that_none_was_tried(run_of: RunOf) -> None:
     run = run_of({"round-robin": 1000})
     assert findings.tabulate_failure_trials(run).iloc[0, 0] == "none was tried"
@@ -195,6 +198,7 @@ def test_run_without_failure_trials_reports_that_none_was_tried(run_of: RunOf) -
         assert "No failure" in draw(run).svg()
 
 
+@pytest.mark.before_release
 def test_a_single_route_has_a_message_in_place_of_the_comparison() -> None:
     run = sample_of("routing")
     run.record.blocks = [block for block in run.blocks if block.arm == "round-robin"]

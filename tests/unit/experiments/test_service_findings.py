@@ -55,6 +55,7 @@ def test_summary_covers_replica_gain_latency_breakdown_and_pool_size(service_run
     assert all(f", {share} %" in drawn.html() for share in (50, 20, 15, 10, 5))
 
 
+@pytest.mark.before_release
 def test_change_from_separate_turns_is_in_a_row_with_the_rates_of_those_turns(make_service_run: MakeRun) -> None:
     run = make_service_run(pools=(), policies=())
     workload = frames.headline(run)["workload"].iloc[0]
@@ -70,6 +71,7 @@ def test_change_from_separate_turns_is_in_a_row_with_the_rates_of_those_turns(ma
     assert "compared" not in table
 
 
+@pytest.mark.before_release
 def test_summary_reports_idle_connections_when_requests_wait_in_the_pool(make_service_run: MakeRun) -> None:
     waiting = {"wait": 0.0, "way_in": 0.03, "handler": 0.02, "pool": 0.92, "query": 0.02, "way_out": 0.01}
     run = make_service_run(parts=waiting, pools=(), policies=())
@@ -77,6 +79,7 @@ def test_summary_reports_idle_connections_when_requests_wait_in_the_pool(make_se
     assert re.search("75 %.*idle", run.answer.next[1].answer)
 
 
+@pytest.mark.before_release
 def test_bottleneck_is_unknown_when_other_programs_used_the_cpu(make_service_run: MakeRun) -> None:
     run = make_service_run(several=3000.0, pools=(), policies=())
     run.update(blocks=[block.with_changes(host_cpu=a_host_cpu(others=1.0), disturbed=True) for block in run.blocks])
@@ -92,6 +95,7 @@ def test_latency_parts_sum_to_the_total_latency(service_run: Run) -> None:
     assert "parts unknown" not in [doubt.tag for doubt in service_run.answer.doubts]
 
 
+@pytest.mark.before_release
 def test_latency_breakdown_is_withheld_when_parts_do_not_sum_to_the_total(make_service_run: MakeRun) -> None:
     run = make_service_run(timed_slower=1.1, pools=(), policies=())
     assert run.answer.short_warning == "parts unknown"
@@ -143,6 +147,7 @@ def test_invalid_service_parameters_are_rejected_up_front(values: dict[str, Any]
         assert word in str(caught.value)
 
 
+@pytest.mark.before_release
 def test_missing_interval_and_cpu_samples_are_reported(make_service_run: MakeRun) -> None:
     run = make_service_run(pools=(), policies=(), rounds=1)
     run.update(blocks=[block.with_changes(host_cpu=None) for block in run.blocks])
@@ -151,6 +156,7 @@ def test_missing_interval_and_cpu_samples_are_reported(make_service_run: MakeRun
     assert "not known" in request_breakdown.tabulate_cpu_per_request(run).to_string()
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(("per_s", "is_limit"), [(3000.0, True), (1900.0, False)])
 def test_single_service_process_is_the_bottleneck_only_if_several_processes_are_faster(
     make_service_run: MakeRun, per_s: float, is_limit: bool
@@ -169,6 +175,7 @@ def test_service_uses_one_process_when_parameters_leave_no_room_for_more(values:
     assert "service_processes: skipping the multi-process service" in p.list_adjustment_notices()[-1]
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("hits", "label", "note"), [(0, "no hits", "match no rows"), (0.5, "50 % hits", "50 % of the")]
 )

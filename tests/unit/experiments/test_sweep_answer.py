@@ -90,6 +90,7 @@ def test_throughput_peak_is_reported_and_plotted_when_the_scalability_law_fits(m
     assert all("star: its knee, " in label for label in labels)
 
 
+@pytest.mark.before_release
 def test_coherency_cost_that_may_be_zero_is_reported_as_an_upper_bound(measured: Callable[..., Run]) -> None:
     run = measured(FLAT)
     assert "falls" not in summarize_run(run).heading
@@ -102,6 +103,7 @@ def test_rising_curve_is_not_reported_as_flat(measured: Callable[..., Run]) -> N
     assert re.search("More than 8 users", summarize_run(measured({n: 1000.0 * n for n in (1, 2, 4, 8)})).adds)
 
 
+@pytest.mark.before_release
 @settings(max_examples=4, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(gains=st.lists(st.floats(1.05, 2.0), min_size=4, max_size=7))
 def test_monotonic_curve_is_not_reported_as_falling(measured: Callable[..., Run], gains: list[float]) -> None:
@@ -109,6 +111,7 @@ def test_monotonic_curve_is_not_reported_as_falling(measured: Callable[..., Run]
     assert not re.search("falls|lower", summarize_run(measured(rates)).heading)
 
 
+@pytest.mark.before_release
 def test_decline_is_reported_even_with_too_few_levels_for_a_fit(measured: Callable[..., Run]) -> None:
     assert re.search("lower.*500 users", summarize_run(measured({1: 1000.0, 8: 5000.0, 500: 900.0})).adds)
     assert summarize_run(measured({1: 1000.0, 8: 5000.0, 500: 0.0})).adds.endswith("served no requests.")

@@ -41,6 +41,7 @@ def test_fit_ignores_blocks_with_zero_throughput() -> None:
     )
 
 
+@pytest.mark.before_release
 def test_parameter_intervals_have_nominal_coverage() -> None:
     rng = np.random.default_rng(3)
     users = np.repeat(USERS, 3)
@@ -71,6 +72,7 @@ def test_fit_rejects_too_few_user_levels() -> None:
         scalability_law.fit_usl([1, 2, 3, 3], [1, 2, 3, 3])
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("scatter", [0.02, 0.05])
 def test_throughput_peak_is_reported_only_where_throughput_was_seen_to_fall(scatter: float) -> None:
     """Up to 64 users, the best fit to a curve that flattens abruptly bends down, although the curve does not."""

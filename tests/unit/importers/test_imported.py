@@ -99,6 +99,7 @@ def test_metrics_missing_from_the_source_are_omitted(monkeypatch: pytest.MonkeyP
     assert run.table()["p50_ms"].item() == pytest.approx(table()["latency_ms"].median())
 
 
+@pytest.mark.before_release
 def test_drifting_recording_is_split_into_rounds_and_gets_wider_intervals() -> None:
     drifting = table(side="a").assign(latency_ms=lambda rows: rows["latency_ms"] * (1 + rows["time"] / 60))
     run = labkit.from_requests(pd.concat([drifting, table(seed=1, begins=40, side="b")]))
@@ -124,6 +125,7 @@ def one_client(side: str, ms_by_ten_seconds: list[float], begins: float) -> pd.D
     return pd.DataFrame({"time": begins + (ms.cumsum() - ms) / 1000, "latency_ms": ms, "side": side})
 
 
+@pytest.mark.before_release
 def test_logs_that_are_far_apart_differ_despite_their_trends_and_keep_their_names() -> None:
     logs = one_client("50", [20.0] * 5 + [50], 0), one_client("250", [90.0, 130, 170, 250, 330, 480], 100)
     run = labkit.from_requests(pd.concat(logs), baseline="50")
@@ -155,6 +157,7 @@ def test_one_log_must_lead_throughout_in_throughput_and_latency(rates: Any, late
     assert segment_ranges.find_separating_pairs(rates[::-1], latencies[::-1]) == pairs
 
 
+@pytest.mark.before_release
 def test_one_marginal_difference_among_many_comparisons_is_reported_as_tentative() -> None:
     factors = {"a": [1, 1, 1, 1], "b": [1.08, 1.12, 1.16, 1.25], "c": [0.99, 1.01, 0.98, 1.02], "d": [1, 1.01, 0.99, 1]}
     rounds = {
@@ -166,6 +169,7 @@ def test_one_marginal_difference_among_many_comparisons_is_reported_as_tentative
     assert says.startswith(f"Perhaps: {100 * change:.0f} % higher median latency")
 
 
+@pytest.mark.before_release
 def test_heading_reports_throughput_only_when_latency_explains_the_change() -> None:
     def heading(b: Callable[[pd.DataFrame], pd.DataFrame]) -> str:
         a = pd.concat(table(50, seed=n, seconds=3, round=n) for n in range(4)).assign(time=[*np.arange(300) / 100] * 4)
@@ -201,6 +205,7 @@ def test_ambiguous_or_contradictory_unit_is_refused(
         labkit.from_requests(pd.DataFrame({"time": time, latency: 5}), **arguments)
 
 
+@pytest.mark.before_release
 def test_widened_intervals_keep_coverage_under_correlated_noise() -> None:
     held = pieces.simulate_coverage(pieces.NOISES["10 s"], recordings=60)
     assert held["ratio of p50, not widened"] < 88
@@ -231,6 +236,7 @@ def test_times_are_accepted_as_datetimes_strings_numbers_or_index(
     )
 
 
+@pytest.mark.before_release
 def test_coarse_timestamps_still_give_the_rate_and_tell_interleaved_from_concurrent_arms() -> None:
     def imported(tick_s: int, *parts: pd.DataFrame) -> labkit.Run:
         rows = pd.concat(parts).sort_values("side", kind="stable")
@@ -288,6 +294,7 @@ def test_pgbench_log_files_are_grouped_by_round_and_merged_across_threads() -> N
     assert found["headline"][0]["service_p50_ms"] == pytest.approx(found["headline"][0]["p50_ms"] - 0.06)
 
 
+@pytest.mark.before_release
 def test_rate_limit_that_neither_arm_reaches_gives_no_warning_of_different_loads() -> None:
     for n in range(3):
         for side, per_s, us in (("a", 50, 30_000), ("b", 100, 10_000)):
@@ -438,6 +445,7 @@ def test_timeouts_in_a_log_count_as_latency(
     assert [(row.verdict, row.value) for row in labkit.expect(run, "max < 500 ms").rows] == [(verdict, max_ms)]
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(("elapsed_ms", "message"), [(1000, "request timeout"), (0, "dial: i/o timeout")])
 def test_only_latencies_that_do_not_reach_a_timeout_can_hold(elapsed_ms: int, message: str) -> None:
     run = import_with_one_failure("k6", elapsed_ms, "0", message)

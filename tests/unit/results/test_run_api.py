@@ -25,7 +25,12 @@ from labkit.results.store import Run, RunStore
 pytestmark = pytest.mark.slow
 
 RELEASED = sorted(path.parent for path in (paths.project_folder() / "tests" / "releases").glob("*/runs/*/*/run.json"))
-EVERY = [*RunStore(paths.sample_runs_folder()).paths(), *RELEASED]
+UNCHANGED_RUN_FORMAT = ("0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0", "0.13.0")
+"""The releases, except the newest, whose runs have the same schema version and tables as those of the one before."""
+EVERY = [
+    pytest.param(path, marks=pytest.mark.before_release if path.parents[2].name in UNCHANGED_RUN_FORMAT else ())
+    for path in (*RunStore(paths.sample_runs_folder()).paths(), *RELEASED)
+]
 KEPT_ALL, LOST_ROWS = "422c93", "3c6e03"
 WITHOUT_REQUESTS = ("durability-matrix", "managed-failover", "promotion-crash", "quorum-commit", "read-consistency")
 WRITE_LOG_REMOVED = "ff2598"
