@@ -1,9 +1,7 @@
 """The width of a hand-in's tables, in a browser."""
 
-import pytest
 from fixtures.optional_programs import needs
 
-import labkit
 from labkit.labs.hand_in.html_page import render_page
 from labkit.labs.hand_in.outputs import convert_html
 
@@ -11,10 +9,8 @@ pytestmark = needs("chromium")
 A4_TEXT_WIDTH_PX = 680
 
 
-@pytest.mark.usefixtures("lab_data")
-def test_the_replication_setup_of_three_nodes_fits_the_page(browser, tmp_path):
-    with labkit.cluster(replicas=2) as cluster:
-        table = cluster.replication_setup(defaults=False)
+def test_the_replication_setup_of_three_nodes_fits_the_page(browser, cluster, tmp_path):
+    table = cluster.replication_setup(defaults=False)
     page = tmp_path / "hand_in.html"
     page.write_text(render_page(convert_html(table._repr_html_(), str), {}, "lab 4"), "utf-8")
     browser.open(page, 1200)
