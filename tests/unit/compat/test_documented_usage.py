@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 def test_public_modules_can_be_imported():
     program = "\n".join(
         f"from labkit.{module} import {name}; import labkit; assert labkit.{module}.{name} is {name}"
-        for module, name in [("frames", "rounds"), ("plots", "THROUGHPUT"), ("tables", "side_by_side")]
+        for module, name in [("frames", "rounds"), ("plots", "headline"), ("tables", "side_by_side")]
     )
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
