@@ -47,12 +47,17 @@ def execute(tmp_path_factory):
     run_sync(manager.shutdown_kernel)()
 
 
-def test_displayed_run_is_readable_in_exports_with_the_nbconvert_sanitizer(execute):
+@pytest.mark.parametrize(
+    ("experiments", "tables"),
+    [(["read-scaling", "failover"], 0), pytest.param(catalogue.EXPERIMENTS, 2, marks=pytest.mark.before_release)],
+    ids=["main", "all"],
+)
+def test_displayed_run_is_readable_in_exports_with_the_nbconvert_sanitizer(execute, experiments, tables):
     samples = RunStore(paths.sample_runs_folder())
-    newest = [samples.root / samples.ids(experiment)[-1] for experiment in catalogue.EXPERIMENTS]
+    newest = [samples.root / samples.ids(experiment)[-1] for experiment in experiments]
     sources = ["import labkit", *(f"labkit.open_run({str(path)!r})" for path in newest)]
     notebook = execute(nbformat.v4.new_notebook(cells=list(map(nbformat.v4.new_code_cell, sources))), in_person=False)
-    assert images_in_exports(notebook) >= len(newest) - 2  # two experiments answer with a table
+    assert images_in_exports(notebook) >= len(newest) - tables  # some experiments answer with a table
     assert [cell.outputs[0].data[RUN_MIME]["path"] for cell in notebook.cells[1:]] == list(map(str, newest))
     page = BeautifulSoup(HTMLExporter(sanitize_html=True).from_notebook_node(notebook)[0], "html.parser").main
     assert set(SOURCE.findall(page.get_text())) <= {"</tbody>"}  # it adds that tag to every table, then escapes it
@@ -62,7 +67,7 @@ def test_displayed_run_is_readable_in_exports_with_the_nbconvert_sanitizer(execu
     ("in_person", "number", "sample"),
     [
         (True, 1, "bda1f1"),
-        (True, 11, "422c93"),
+        pytest.param(True, 11, "422c93", marks=pytest.mark.before_release),
         pytest.param(False, 1, "bda1f1", marks=[pytest.mark.long, pytest.mark.before_release]),
         pytest.param(False, 11, "422c93", marks=pytest.mark.long),
     ],
