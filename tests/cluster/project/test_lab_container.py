@@ -160,13 +160,9 @@ SMALL_LABS = {
     4: {"vus": 20, "duration_s": 7, "writers": 3, "write_s": 1},
     5: {"duration_s": 2, "orders": 7},
 }
-LAB_IN_CI = 2  # the failover and its audit; CI runs lab 1 with provider="docker"
 
 
-@pytest.mark.parametrize(
-    "number",
-    [pytest.param(number, marks=() if number == LAB_IN_CI else pytest.mark.before_release) for number in SMALL_LABS],
-)
+@pytest.mark.parametrize("number", SMALL_LABS)
 def test_each_lab_runs_in_the_container_and_is_handed_in(root_lab, number):
     lab, notebook, parameters = root_lab, f"my_notebooks/labs/{lab_notebooks.LABS[number - 1]}", SMALL_LABS[number]
     example, file = f"{lab.name}-example", lab.folder / notebook
