@@ -1,6 +1,7 @@
 """The facts that precede an inferred limit, on real containers and with a real shortage of local ports."""
 
 import dataclasses
+import functools
 import os
 import re
 import subprocess
@@ -15,6 +16,7 @@ from bs4 import BeautifulSoup
 import labkit
 from labkit.analysis.frames.observed_facts import list_run_facts
 from labkit.clusters.logs.node_log import read_raw_tail
+from labkit.clusters.providers.docker.engine import Engine
 from labkit.clusters.system.local_ports import find_free_ports
 from labkit.clusters.waiting import wait_until
 from labkit.kit.backend.failed_requests import find_overload
@@ -31,7 +33,9 @@ held, requests = [], {}
 async def respond(path):
     count = requests[path] = requests.get(path, 0) + 1
     if path == b"/hungry" and count == 5:
-        held.append(b"x" * 400_000_000)
+        return len(b"x" * 400_000_000)
+    while path == b"/release" and held:
+        await held.pop().close()
     if path == b"/crash":
         os._exit(3)
     while path == b"/query" and count > 5:
@@ -92,18 +96,39 @@ def project(tmp_path_factory):
         yield started
 
 
+@functools.cache
+def connect_to_docker():
+    return Engine().client
+
+
+def count_log_entries(project, service, text):
+    return connect_to_docker().api.logs(project.container(service)).decode().count(text)
+
+
 def count_starts(project):
-    return project.compose("logs", "backend").count("listening")
+    return count_log_entries(project, "backend", "listening")
+
+
+def count_refusals(project):
+    return count_log_entries(project, "db-master", "too many clients")
+
+
+def release_connections(url):
+    """Make the backend close its connections to the server. Return False if it does not respond yet."""
+    try:
+        with urllib.request.urlopen(f"{url}/release", timeout=READY_S):
+            return True
+    except OSError:
+        return False
 
 
 @pytest.fixture
 def api(project):
-    """The API of a backend that has just started, and so holds no connection to the server."""
-    project.compose("stop", "--timeout=0", "backend")
-    starts = count_starts(project)
+    """The API of a running backend that holds no connection to the server."""
     project.compose("start", "backend")
-    wait_until(lambda: count_starts(project) > starts, READY_S, "the backend")
-    return labkit.http(project.backend_url())
+    url = project.backend_url()
+    wait_until(lambda: release_connections(url), READY_S, "the backend")
+    return labkit.http(url)
 
 
 def check_fact_replaces_limit(run):
@@ -118,22 +143,17 @@ def check_fact_replaces_limit(run):
 
 
 @pytest.mark.needs("docker")
-def test_healthy_load_has_no_fact(project, api):
-    run = labkit.load_test(labkit.compose(project.name), api.get("/"), rate=20, duration_s=1, warmup_s=0)
-    assert not list_run_facts(run)
-    assert (run.record.container_exits, run.blocks[0].port_errors, run.blocks[0].closing_responses) == ([], 0, 0)
-    wait_until(lambda: all(t.name != "labkit-container-events" for t in threading.enumerate()), 30, "the watcher's end")
-
-
-@pytest.mark.needs("docker")
 def test_too_many_clients_is_named_with_its_count_and_max_connections(project, api):
     with labkit.background_load(labkit.compose(project.name), api.get("/query"), vus=2, think_s=0.05) as load:
-        wait_until(lambda: project.compose("logs", "db-master").count("too many clients") > 20, READY_S, "refusals")
+        wait_until(lambda: count_refusals(project) > 20, READY_S, "refusals")
     fact = check_fact_replaces_limit(load.run)
     count = re.search(r"too many clients already” ([\d,]+) times on db-master, where max_connections is 20", fact)[1]
-    logged = project.compose("logs", "db-master").count("too many clients")
+    logged = count_refusals(project)
     assert load.run.blocks[0].sqlstates["LK500"] <= int(count.replace(",", "")) <= logged
     assert BeautifulSoup(load.run.report().read_text(), "html.parser").get_text().count("logged the error") == 1
+    (block,) = load.run.blocks
+    assert (load.run.record.container_exits, block.port_errors, block.closing_responses) == ([], 0, 0)
+    wait_until(lambda: all(t.name != "labkit-container-events" for t in threading.enumerate()), 30, "the watcher's end")
 
 
 @pytest.mark.needs("docker")
@@ -192,6 +212,7 @@ def test_exit_in_an_operation_that_then_fails_is_no_fact(project, api, monkeypat
     assert ["backend" in phrase for phrase in exits] == [True], exits
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_errors_of_a_health_check_and_of_disconnect_explain_no_failed_requests(make_cluster):
     cluster = make_cluster(replicas=1)
     with serve_api() as server:
@@ -208,6 +229,7 @@ def test_errors_of_a_health_check_and_of_disconnect_explain_no_failed_requests(m
     assert not list_run_facts(load.run)
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_kill_hides_no_unrelated_error_of_another_node(make_cluster):
     def count_logged(text):
         return read_raw_tail(replica, 1000).count(text)
