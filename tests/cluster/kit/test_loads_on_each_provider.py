@@ -1,4 +1,4 @@
-"""The loads of lab 3 on each provider. tests/notebooks/test_labs.py runs the lab itself only on embedded servers."""
+"""The loads of lab 3 in Docker. tests/notebooks/test_labs.py runs the lab itself on embedded servers."""
 
 import contextlib
 import os
@@ -11,16 +11,21 @@ import labkit
 from labkit.clusters.waiting import wait_until
 from labkit.results.schema.events import ProbeFailed
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
+pytestmark = [
+    needs("docker"),
+    pytest.mark.before_release,
+    pytest.mark.timeout(900),
+    pytest.mark.usefixtures("lab_data"),
+]
 
 
-@pytest.fixture(params=["embedded", pytest.param("docker", marks=[needs("docker"), pytest.mark.before_release])])
-def cluster(request):
+@pytest.fixture
+def cluster():
     name = f"loads-{os.getpid()}"
     try:
-        yield labkit.up(name, replicas=2, provider=request.param)
+        yield labkit.up(name, replicas=2, provider="docker")
     finally:
-        labkit.down(name, provider=request.param, purge=True)
+        labkit.down(name, provider="docker", purge=True)
 
 
 def test_compare_finds_the_higher_latency_of_a_load_test_without_the_index(cluster):
