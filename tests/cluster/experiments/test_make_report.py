@@ -43,7 +43,7 @@ SMALL_REPORT = ReportJob("report", duration_s=4, only_workload=GET_USER)
 each_report = pytest.mark.parametrize(
     "made",
     [
-        pytest.param(SMALL_REPORT, marks=pytest.mark.quick),
+        SMALL_REPORT,
         pytest.param(
             replace(DOCKER_REPORT, only_workload=GET_USER), marks=[needs("docker"), pytest.mark.before_release]
         ),
