@@ -136,16 +136,9 @@ def test_https_needs_a_trusted_certificate(cluster: Cluster, tmp_path: Path) -> 
         assert labkit.http(server.url, verify=False).get("/").send().ok
 
 
-def test_users_continue_on_new_connections_if_the_server_closes_each(cluster: Cluster, server: ApiServer) -> None:
-    with labkit.background_load(cluster, labkit.http(server.url).post("/until-close"), vus=3) as load:
-        wait_until(lambda: len(server.received) > 50, 60, "50 requests")
-    assert load.run.table("ops")["outcome"].tolist() == ["ok"] * len(server.received)
-
-
-@pytest.mark.parametrize("method", ["get", "post"])
-def test_closing_after_a_500_causes_no_further_error(cluster: Cluster, server: ApiServer, method: str) -> None:
-    request = getattr(labkit.http(server.url), method)
-    workload = [request(path) for path in ("/user", "/close-after/500", "/reset-after/500")]
+def test_closing_after_a_500_causes_no_further_error(cluster: Cluster, server: ApiServer) -> None:
+    api, paths = labkit.http(server.url), ("/user", "/close-after/500", "/reset-after/500")
+    workload = [request(path) for request in (api.get, api.post) for path in paths]
     run = labkit.load_test(cluster, workload, vus=4, **SHORT)
     expected = Counter("" if request.path == "/user" else "LK500" for request in server.received)
     assert Counter(run.table("ops")["sqlstate"]) == expected

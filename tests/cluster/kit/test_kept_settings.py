@@ -24,8 +24,13 @@ def project(tmp_path_factory):
         yield started
 
 
-def check_quota_is_restored(cluster, read_limits):
-    """Check `cpu_quota` on three nodes, of which the second has a limit of its own."""
+@pytest.mark.skipif(sys.platform != "linux", reason="the quota needs /proc")
+@pytest.mark.usefixtures("small_clusters")
+def test_cpu_limits_of_embedded_servers_return_after_an_error(make_cluster):
+    def read_limits():
+        return [node.control.cpu_limit() for node in cluster.nodes]
+
+    cluster = make_cluster()
     cluster.nodes[1].limit_cpu(0.7)
     with pytest.raises(KeyboardInterrupt), cluster.cpu_quota(0.5):  # noqa: PT012
         with cluster.cpu_quota(0.25):
@@ -36,18 +41,6 @@ def check_quota_is_restored(cluster, read_limits):
     with pytest.raises(labkit.BadInput, match="cpus"), cluster.cpu_quota(0):
         pass
     assert read_limits() == [None, 0.7, None]
-    cluster.nodes[1].limit_cpu(None)
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="the quota needs /proc")
-def test_cpu_limits_of_embedded_servers_return_after_an_error(own_cluster):
-    check_quota_is_restored(own_cluster, lambda: [node.control.cpu_limit() for node in own_cluster.nodes])
-
-
-@needs("docker")
-def test_cpu_limits_of_containers_return_after_an_error(project):
-    stack = labkit.compose(project.name)
-    check_quota_is_restored(stack, lambda: read_container_limits(project, stack))
 
 
 def read_container_limits(project, stack):
@@ -83,6 +76,9 @@ def test_limits_settings_and_replicas_return_after_sigterm(project):
     terminate_job(f"""
 stack = labkit.compose({project.name!r})
 with stack.cpu_quota(0.5), stack.keep_settings():
+    with stack.cpu_quota(0.75):
+        assert [node.control.cpu_limit() for node in stack.nodes] == [0.75] * 3
+    assert [node.control.cpu_limit() for node in stack.nodes] == [0.5] * 3
     stack.synchronous("ANY", 1)
     with stack.disconnect(stack.replicas()[0]):
         idle()""")

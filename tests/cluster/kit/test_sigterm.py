@@ -16,7 +16,7 @@ from jupyter_client.manager import start_new_kernel
 from labkit.clusters.replication import disconnection
 from labkit.clusters.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("lab_data")
+pytestmark = pytest.mark.usefixtures("lab_data", "small_clusters")
 OPEN_CLUSTER = "cluster = labkit.up('own', replicas=1)"
 
 
@@ -30,9 +30,11 @@ def assert_replica_streams(cluster):
     cluster.wait_streaming()
 
 
-def test_disconnected_replica_is_reconnected_during_a_load(pair):
-    terminate_job(f"{OPEN_CLUSTER}\nwith cluster.disconnect('pg2'): run_load(cluster)")
+def test_replica_is_reconnected_and_temporary_cluster_is_deleted_during_a_load(pair, provider):
+    before = provider.list_cluster_names()
+    terminate_job(f"{OPEN_CLUSTER}\nwith labkit.cluster(replicas=0), cluster.disconnect('pg2'): run_load(cluster)")
     assert_replica_streams(pair)
+    wait_until(lambda: provider.list_cluster_names() == before, HANG_DEADLINE_S, "the cluster's deletion")
 
 
 def test_failover_by_steps_resumes_the_partitioned_node_that_it_froze(pair):
@@ -42,12 +44,6 @@ with contextlib.closing(labkit.FailoverSteps(cluster, cluster.node("pg1"))):
     assert cluster.node("pg1").is_frozen()
     idle()""")
     assert not pair.node("pg1").is_frozen()
-
-
-def test_temporary_cluster_is_deleted(provider):
-    before = provider.list_cluster_names()
-    terminate_job("with labkit.cluster(replicas=0) as cluster: idle()")
-    wait_until(lambda: provider.list_cluster_names() == before, HANG_DEADLINE_S, "the cluster's deletion")
 
 
 @pytest.mark.parametrize("is_busy", [False, True])

@@ -14,7 +14,8 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import RunDamaged
 from labkit.kit import row_audit
 
-BRIEF = {"rate": 100, "duration_s": 0.5, "warmup_s": 0}
+pytestmark = pytest.mark.usefixtures("small_clusters")
+BRIEF = {"rate": 100, "connections": 2, "duration_s": 0.5, "warmup_s": 0}
 
 
 def run_audit_command(run):
@@ -33,7 +34,7 @@ def wait_for_rows(node):
 
 def test_the_freshest_replica_leads_and_no_other_audit_hides_a_loss(own_cluster):
     old, lagging, freshest = own_cluster.nodes
-    with labkit.background_load(own_cluster, "insert", rate=100) as writes:
+    with labkit.background_load(own_cluster, "insert", rate=100, connections=2) as writes:
         own_cluster.wait_for_catchup()
         for replica in (lagging, freshest):
             replica.disconnect()
@@ -101,11 +102,14 @@ def test_a_replica_that_catches_up_with_a_restarted_primary_has_lost_nothing(mak
     assert run_audit_command(run) == (0, [False, True])
 
 
-def test_a_replica_that_reconnects_after_its_rows_were_counted_shows_no_loss(make_cluster, monkeypatch):
+def test_a_replica_that_retries_or_reconnects_after_its_rows_were_counted_shows_no_loss(make_cluster, monkeypatch):
     cluster = make_cluster(replicas=1)
     (replica,) = cluster.replicas()
     replica.disconnect()
     run = labkit.load_test(cluster, "insert", **BRIEF)
+    replica.configure({"wal_retrieve_retry_interval": "1ms"})  # A refused attempt must not count as streaming.
+    for _ in range(20):
+        assert not labkit.audit(run, on=replica).warnings
     audit_inserts = row_audit._audit_inserts
 
     def count_and_reconnect(*arguments):
@@ -115,18 +119,6 @@ def test_a_replica_that_reconnects_after_its_rows_were_counted_shows_no_loss(mak
 
     monkeypatch.setattr(row_audit, "_audit_inserts", count_and_reconnect)
     assert labkit.audit(run, on=replica).lost
-    assert "are missing on the disconnected replica" in run.audits().text[0]
-    assert run.passed
-
-
-def test_refused_connection_attempts_do_not_make_a_disconnected_replica_a_streaming_one(make_cluster):
-    cluster = make_cluster(replicas=1)
-    (replica,) = cluster.replicas()
-    replica.disconnect()
-    run = labkit.load_test(cluster, "insert", **BRIEF)
-    replica.configure({"wal_retrieve_retry_interval": "1ms"})
-    for _ in range(20):
-        assert not labkit.audit(run, on=replica).warnings
     assert all("are missing on the disconnected replica" in text for text in run.audits().text)
     assert run.passed
 

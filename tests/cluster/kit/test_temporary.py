@@ -103,22 +103,22 @@ def test_a_failover_without_a_fence_leaves_two_primaries(temporary: TemporaryClu
     assert query(temporary.node("pg1").url, ORDERS) == []
 
 
-@pytest.mark.parametrize("fault", ["kill", "freeze", "cut"])
-def test_two_failovers_keep_synchronous_commits_and_the_cluster_url_follows_the_primary(
-    temporary: TemporaryCluster, fault: str
+@pytest.mark.parametrize("faults", [("kill", "partition"), ("freeze",)], ids=" then ".join)
+def test_failovers_keep_synchronous_commits_and_the_cluster_url_follows_the_primary(
+    temporary: TemporaryCluster, faults: tuple[str, ...]
 ) -> None:
     temporary.synchronous("ANY", 1)
-    for orders in ([1], [1, 1]):
+    orders = []
+    for fault in faults:
         old = temporary.primary()
         query(temporary.url, ORDER)
-        temporary.partition(old) if fault == "cut" else getattr(old, fault)()
+        orders.append(1)
+        temporary.partition(old) if fault == "partition" else getattr(old, fault)()
         new = temporary.failover()
         assert (old.control.running(), temporary.lost_commits) == (False, 0)
         assert (query(temporary.url, NODE_NAME), query(new.url, ORDERS)) == ([new.name], orders)
         temporary.rejoin(old)
         assert query(new.url, "SHOW synchronous_standby_names")[0].startswith("ANY 1")
-        if fault != "kill":  # once is enough for the slower ones
-            break
     temporary.wait_for_catchup()
     assert query(old.url, ORDERS) == orders
 
