@@ -103,13 +103,12 @@ def test_virtual_users_back_off_while_refused_and_resume_when_the_node_is_back(v
     assert result.requests == len(ops)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("experiment", "options"),
     [
         ("read-scaling", {"arms": "replicas-round-robin", "policy": "least-in-flight", "interventions_s": 0}),
-        pytest.param(
-            "service", {"service_processes": 1, "step_s": 0, "comparison": "rounds"}, marks=pytest.mark.before_release
-        ),
+        ("service", {"service_processes": 1, "step_s": 0, "comparison": "rounds"}),
     ],
 )
 def test_run_fails_when_a_replica_dies_even_if_requests_avoid_that_replica(
