@@ -1,9 +1,12 @@
 """An audit on a replica or a subscriber of a live primary does not call rows lost that are still on their way."""
 
+import pytest
+
 import labkit
 from labkit.kit import rows_in_transit
 
-BRIEF = {"rate": 100, "duration_s": 0.5, "warmup_s": 0}
+pytestmark = pytest.mark.usefixtures("small_clusters")
+BRIEF = {"rate": 100, "connections": 2, "duration_s": 0.5, "warmup_s": 0}
 
 
 def test_audit_waits_for_a_distant_replica_and_warns_about_a_partitioned_one(make_cluster, monkeypatch):

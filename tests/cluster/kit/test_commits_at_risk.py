@@ -10,7 +10,7 @@ from labkit.clusters.replication import disconnection
 from labkit.errors import Declined
 from labkit.kit import waiting_commits
 
-pytestmark = pytest.mark.usefixtures("lab_data")
+pytestmark = pytest.mark.usefixtures("lab_data", "small_clusters")
 WAITING = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
 
@@ -54,7 +54,7 @@ def test_a_replica_that_cannot_be_disconnected_is_stopped_unless_commits_are_syn
 
 
 def test_an_asynchronous_kill_loses_acknowledged_writes(trio):
-    with labkit.background_load(trio, "insert", rate=20) as writes, trio.disconnect(trio.replicas()):
+    with labkit.background_load(trio, "insert", rate=20, connections=2) as writes, trio.disconnect(trio.replicas()):
         writes.wait_for_commit_at_risk()
         trio.primary().kill()
     assert labkit.audit(writes.run, on=trio.failover(accept_data_loss=True)).lost >= 10

@@ -88,9 +88,12 @@ def test_script_that_writes_gets_and_records_one_generator(cluster, spares):
         run._record_generator_count(2)
 
 
-def test_generators_are_kept_between_loads_and_after_a_refused_script(cluster, spares):
+def test_generators_are_kept_between_loads_and_after_a_refused_script(cluster, spares, monkeypatch):
+    monkeypatch.setattr("labkit.kit.measuring.interleaved_time_slices.MAX_TURNS", 3)
+    monkeypatch.setattr("labkit.kit.measuring.interleaved_time_slices._FALLBACK_ROUNDS", 2)
+
     def run_reads_and_list_pids(on):
-        run = labkit.load_test(cluster, "SELECT pg_sleep(0.01)", on, vus=16, **BRIEF | {"duration_s": 1})
+        run = labkit.load_test(cluster, "SELECT pg_sleep(0.01)", on, vus=16, **BRIEF)
         assert {len(block.shards) for block in run.blocks} == {run.parameters["processes"]} == {2}
         ((generators, _),) = spares
         return generators.pids

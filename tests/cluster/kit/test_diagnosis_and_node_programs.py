@@ -10,7 +10,7 @@ import labkit
 (WAITS,) = kit_programs.read_programs("Find out why")
 (CASCADE,) = kit_programs.read_programs("Build nodes by hand")
 
-pytestmark = pytest.mark.usefixtures("lab_data")
+pytestmark = pytest.mark.usefixtures("lab_data", "small_clusters")
 
 
 def run_program(program, cluster):
@@ -53,7 +53,7 @@ def test_replica_from_pg_basebackup_serves_reads_and_leaves_nothing_behind(clust
     node, source = cluster.add_node("pg4"), cluster.primary().conninfo("replication")
     node.run("pg_basebackup", "-d", source, "-D", node.data_directory, "-R", "-C", "-S", "pg4", "-c", "fast")
     node.start()
-    run = labkit.load_test(cluster, "SELECT 1", on=node, rate=50, duration_s=1.5, warmup_s=0)
+    run = labkit.load_test(cluster, "SELECT 1", on=node, rate=50, connections=2, duration_s=1.5, warmup_s=0)
     run.plot(["throughput", "cpu", "lag"])
     cluster.remove_node(node)
 

@@ -43,6 +43,7 @@ def test_status_400_for_refused_connections_is_an_overload_that_can_be_allowed(s
             with psycopg.connect(url):
                 return time.sleep(0.5)
         except psycopg.OperationalError:
+            time.sleep(0.5)  # Each refused connection costs the server a process.
             return 400
 
     read = backend.define_read("get-user", query_without_pool)

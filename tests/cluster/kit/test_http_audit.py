@@ -17,6 +17,7 @@ from labkit.errors import BadInput
 from labkit.labs.acknowledged_writes import tabulate_successes
 from labkit.labs.own_stack import loss_report
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 TABLE = '"App"."user"'
 CREATE = f"""
 CREATE SCHEMA "App";

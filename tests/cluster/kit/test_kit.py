@@ -137,12 +137,13 @@ def test_fixed_rate_load_test_compares_two_target_servers_by_p99_latency(cluster
     assert row.value >= 50
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_two_background_loads_follow_a_failover_and_record_it(own_cluster):
     own_cluster.synchronous("ANY", 1)
     old = own_cluster.primary()
     with (
-        labkit.background_load(own_cluster, "insert", vus=4, think_s=0.01) as first,
-        labkit.background_load(own_cluster, "insert", rate=100, rows_per_tx=3) as second,
+        labkit.background_load(own_cluster, "insert", vus=4, think_s=0.05) as first,
+        labkit.background_load(own_cluster, "insert", rate=50, connections=4, rows_per_tx=3) as second,
     ):
         time.sleep(1.5)  # so that a whole second is recorded before the fault
         with pytest.raises(BadInput, match="still running"):

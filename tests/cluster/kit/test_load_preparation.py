@@ -98,15 +98,15 @@ def test_placeholder_in_a_workload_gets_advice_on_variables(cluster, condition):
         labkit.load_test(cluster, f"SELECT * FROM generate_series(1, 3) AS id WHERE id {condition}")
 
 
-def test_advice_on_placeholders_works_and_is_not_given_for_other_errors(make_cluster):
-    labkit.seed(cluster := make_cluster(replicas=0), users=100)
+def test_advice_on_placeholders_works_and_is_not_given_for_other_errors(seeded):
     query = "SELECT * FROM users WHERE id::text = %s::text"
     with pytest.raises(labkit.BadInput) as raised:
-        labkit.load_test(cluster, query)
+        labkit.load_test(seeded, query)
     lines = re.findall("`(.*?)`", str(raised.value))
     assert len(lines) == 2
     for line in lines:
-        assert labkit.load_test(cluster, f"{line}\n{query.replace('%s', ':id')}", vus=1, duration_s=0.5).passed
+        script = f"{line}\n{query.replace('%s', ':id')}"
+        assert labkit.load_test(seeded, script, vus=1, think_s=0.02, duration_s=0.5, warmup_s=0).passed
     with pytest.raises(labkit.BadInput) as raised:
-        labkit.load_test(cluster, "SELECT nothing FROM users WHERE first_name LIKE '%s'")
+        labkit.load_test(seeded, "SELECT nothing FROM users WHERE first_name LIKE '%s'")
     assert "placeholders" not in str(raised.value)

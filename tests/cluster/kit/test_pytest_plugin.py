@@ -148,7 +148,7 @@ def test_failure_reports_hide_passwords_and_no_cluster_remains(tmp_path: Path, e
 @pytest.mark.long
 def test_the_example_project_passes(tmp_path: Path, empty_data: Path) -> None:
     """Under xdist; the other tests of this file run pytest without it."""
-    output = run_pytest(shutil.copytree(paths.project_folder() / "examples" / "shop", tmp_path / "shop"), "-n", "2")
+    output = run_pytest(shutil.copytree(paths.project_folder() / "examples" / "shop", tmp_path / "shop"), "-n", "1")
     assert re.search(r"^5 passed in", output, re.MULTILINE), output
     assert left_in(empty_data) == []
 

@@ -16,7 +16,7 @@ def test_run_shows_its_settings_and_warns_only_about_commits_without_fsync() -> 
     with labkit.cluster(replicas=1, settings={"fsync": "off"}) as cluster:
         primary, replica = cluster.nodes
         primary.sql("CREATE TABLE counted (n int); GRANT ALL ON counted TO PUBLIC")
-        short = {"rate": 50, "duration_s": 0.5, "warmup_s": 0}
+        short = {"rate": 50, "connections": 2, "duration_s": 0.5, "warmup_s": 0}
         reads = labkit.load_test(cluster, "SELECT count(*) FROM counted", **short)
         assert reads.settings == primary.settings(["fsync", "synchronous_commit", "full_page_writes", "shared_buffers"])
 
@@ -27,12 +27,12 @@ def test_run_shows_its_settings_and_warns_only_about_commits_without_fsync() -> 
 
         for node in cluster.nodes:
             node.configure({"fsync": "on"})
-        with labkit.background_load(cluster, "insert", rate=50) as durable:
+        with labkit.background_load(cluster, "insert", rate=50, connections=2) as durable:
             cluster.delay(replica, 5)
             cluster.heal()
             replica.configure({"recovery_min_apply_delay": "10ms"})
             wait_until(lambda: len(primary.sql("SELECT 1 FROM labkit_inserts")) > 0, 30, "a commit")
-        with labkit.background_load(cluster, "insert", rate=50) as changed:
+        with labkit.background_load(cluster, "insert", rate=50, connections=2) as changed:
             primary.sql("ALTER SYSTEM SET fsync = off")  # not an operation that the load is notified of
             primary.reload()
             wait_until(lambda: primary.settings(["fsync"]) == {"fsync": "off"}, 30, "the reload")

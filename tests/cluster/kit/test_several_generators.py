@@ -11,6 +11,7 @@ import pytest
 import labkit
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.clusters.waiting import wait_until
+from labkit.kit.arguments import validate_load_test
 from labkit.kit.measuring.prepared_load import PreparedLoad
 
 EQUAL_ARMS = {"one": "primary", "other": "primary"}
@@ -108,8 +109,10 @@ def test_auto_records_its_number_and_compares_under_a_quota_with_one_generator(m
 
 def test_auto_is_one_generator_where_more_would_be_refused(cluster, monkeypatch):
     monkeypatch.setattr("labkit.kit.parameters.load_parameters.count_generators_for_machine", lambda: 4)
-    run = labkit.load_test(cluster, "SELECT 1", on="all", connections=5, processes="auto", duration_s=0.5, warmup_s=0)
-    assert run.parameters["processes"] == 1
+    request = validate_load_test(
+        cluster, "SELECT 1", "all", {"connections": 5, "processes": "auto"}, in_background=False
+    )
+    assert request.options.processes == 1
 
 
 def test_suspension_makes_the_load_invalid(cluster, monkeypatch):

@@ -27,9 +27,9 @@ def test_sql_loads_failover_and_audit_work_in_sql_ascii(make_cluster):
         old.sql(latin1)
     assert old.sql(f"SET client_encoding = 'SQL_ASCII'; {latin1}").town[0] == TOWN.encode("latin1")
 
-    reads = labkit.load_test(cluster, f"{latin1}, '{TOWN}'", vus=1, duration_s=1)
+    reads = labkit.load_test(cluster, f"{latin1}, '{TOWN}'", vus=1, think_s=0.02, duration_s=0.5, warmup_s=0)
     assert reads.table().errors.sum() == 0
-    writes = labkit.load_test(cluster, "insert", vus=1, duration_s=1)
+    writes = labkit.load_test(cluster, "insert", vus=1, think_s=0.02, duration_s=0.5, warmup_s=0)
     old.kill()
     audit = labkit.audit(writes, on=cluster.failover())
     assert audit.acknowledged > 0

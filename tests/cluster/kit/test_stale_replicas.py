@@ -14,8 +14,9 @@ from labkit.clusters.waiting import wait_until
 from labkit.metrics import Sampler, server_probe
 from labkit.results.store import RunStore
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 READ = "SELECT count(*) FROM people"
-SHORT = {"rate": 20, "duration_s": 1.5, "warmup_s": 0, "sample_interval_s": 0.2}
+SHORT = {"rate": 20, "connections": 2, "duration_s": 1.5, "warmup_s": 0, "sample_interval_s": 0.2}
 
 
 @pytest.fixture

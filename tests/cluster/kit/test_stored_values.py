@@ -20,9 +20,10 @@ from labkit.errors import BadInput, ClusterError
 from labkit.results import layout
 from labkit.results.store import Run
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
 MARK = "zebulon"  # No encoding changes these letters, and they come first, so a truncated value keeps them.
 ADDRESS = f"{MARK}.o'née@example.org"
-SHORT = {"rate": 40, "duration_s": 0.5, "warmup_s": 0}
+SHORT = {"rate": 40, "connections": 2, "duration_s": 0.5, "warmup_s": 0}
 SCHEMA = rf"""
 CREATE TABLE people AS SELECT E'a\r' || $${ADDRESS}$$ || E'\n{MARK}' AS email;
 CREATE TABLE invitations (email text);
@@ -86,7 +87,7 @@ def test_load_prints_the_failure_once_and_stores_its_code(own_cluster, capsys, s
 
 def test_sampled_query_stores_the_code_of_raise(own_cluster: Cluster) -> None:
     sample = {"refused": "SELECT refuse(email, '23505') FROM invitations"}
-    with labkit.background_load(own_cluster, "SELECT 1;", rate=5, sample=sample) as load:
+    with labkit.background_load(own_cluster, "SELECT 1;", rate=5, connections=1, sample=sample) as load:
         own_cluster.primary().sql("INSERT INTO invitations TABLE people")
         samples = load.run.path / layout.QUERY_SAMPLES
         wait_until(lambda: "SQLSTATE 23505" in samples.read_text(encoding="utf-8"), 60, "a failed sample")
@@ -133,7 +134,10 @@ def test_failed_run_stores_the_type_of_the_callers_error(own_cluster: Cluster) -
         assert list_files_with_mark(recording.run) == []
 
 
-def test_responses_are_printed_and_their_statuses_stored(cluster: Cluster, server: ApiServer, capsys) -> None:
+def test_responses_are_printed_and_their_statuses_stored(
+    cluster: Cluster, server: ApiServer, monkeypatch: pytest.MonkeyPatch, capsys
+) -> None:
+    monkeypatch.setattr("labkit.kit.measuring.interleaved_time_slices._FALLBACK_ROUNDS", 2)
     server.responses = {
         "/json": (409, json.dumps({"input": ADDRESS}).encode(), []),
         "/html": (500, html.escape(ADDRESS).encode(), []),
@@ -144,7 +148,7 @@ def test_responses_are_printed_and_their_statuses_stored(cluster: Cluster, serve
     api, people = labkit.http(server.url), pd.DataFrame({"email": [ADDRESS]})
     requests = [api.post(path, people, json={"email": "{email}"}) for path in ("/json", "/html", "/long")]
     requests += [api.get("/moved"), api.get("/other", expect_body="ok"), api.get("/status/404?of={email}", people)]
-    run = labkit.load_test(cluster, {"old": requests, "new": requests}, vus=2, duration_s=1)
+    run = labkit.load_test(cluster, {"old": requests, "new": requests}, rate=100, duration_s=0.5, warmup_s=0)
     printed = [line for line in capsys.readouterr().err.splitlines() if MARK in line]
     statuses = (200, 302, 404, 409, 422, 500)
     assert [sum(f"status {status}" in line for line in printed) for status in statuses] == [2] * len(statuses)

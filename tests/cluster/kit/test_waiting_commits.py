@@ -13,7 +13,7 @@ from labkit.kit import http_api
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 CAUSE = r'synchronous_standby_names = .*db-replica-1.*application_name "pg2"'
-SHORT = {"vus": 1, "duration_s": 0.5, "warmup_s": 0}
+SHORT = {"vus": 1, "think_s": 0.02, "duration_s": 0.5, "warmup_s": 0}
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +38,7 @@ def hanging_api():
 
 
 def test_inserts_wait_with_a_warning_until_its_advice_is_followed(misnamed, capsys):
-    with labkit.background_load(misnamed, "insert", vus=1) as writes:
+    with labkit.background_load(misnamed, "insert", vus=1, think_s=0.02) as writes:
         warning = capsys.readouterr().out
         assert re.search(CAUSE, warning)
         with pytest.raises(WaitTimeout, match=CAUSE):
@@ -67,7 +67,7 @@ def test_the_summary_of_failed_writes_names_the_setting(misnamed, hanging_api):
 def test_http_writes_that_do_not_wait_still_run(misnamed, capsys):
     with serve_api() as server:
         register = labkit.http(server.url).post("/register", json={}, key="id")
-        with labkit.background_load(misnamed, register, vus=1) as writes:
+        with labkit.background_load(misnamed, register, vus=1, think_s=0.02) as writes:
             writes.wait_for_acknowledged()
     assert re.search(CAUSE, capsys.readouterr().out)
 
