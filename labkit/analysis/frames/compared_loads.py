@@ -90,8 +90,13 @@ class ComparedLoad:
         return rows[rows["role"] != "subscriber"]
 
     @cached_property
-    def _mean_usage(self) -> pd.DataFrame:
-        return self.samples.groupby("node")[list(node_time_series.NODE_METRICS)].mean()
+    def _mean_usage(self) -> Mapping[Any, Mapping[Any, float]]:
+        """The means of the samples, by metric and node."""
+        return self.samples.groupby("node")[list(node_time_series.NODE_METRICS)].mean().to_dict()
+
+    @cached_property
+    def _node_roles(self) -> set[tuple[str, str]]:
+        return set(zip(self.samples["node"].tolist(), self.samples["role"].tolist(), strict=True))
 
     def read_figure(self, node: str, metric: str) -> float:
         """Return a request figure, a node's solo reading, or the mean of its samples. NaN if it was not measured."""
@@ -102,7 +107,7 @@ class ComparedLoad:
         return float(self._mean_usage[metric].get(node, math.nan))
 
     def list_roles(self, node: str) -> set[str]:
-        return set(self.samples.loc[self.samples["node"] == node, "role"])
+        return {role for name, role in self._node_roles if name == node}
 
     def find_solo_reading(self, node: str, metric: str) -> float | None:
         """Return the reading that was taken while only this arm was connected, as the mean of the repetitions."""

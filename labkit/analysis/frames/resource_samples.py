@@ -192,23 +192,29 @@ def disk_space(run: Run) -> pd.DataFrame:
 
 def not_measured(run: Run) -> pd.DataFrame:
     """List the metrics that could not be measured. Columns (str): node, metric (named as in `resources`), reason."""
-    rows = [
-        {"node": node, "metric": COUNTER_RATES.get(metric, (metric, 1.0))[0], "reason": reason}
-        for node, reasons in run.record.not_measured.items()
-        for metric, reason in reasons.items()
+    rows = [(node, metric, reason) for (node, metric), reason in explain_unmeasured_metrics(run).items()]
+    return pd.DataFrame(rows, columns=["node", "metric", "reason"])
+
+
+def explain_unmeasured_metrics(run: Run) -> dict[tuple[str, str], str]:
+    """Map each (node, metric) that could not be measured to the first known reason."""
+    recorded = [
+        (node, metric, reason)
+        for node, by_metric in run.record.not_measured.items()
+        for metric, reason in by_metric.items()
     ]
-    rows += [
-        {"node": failure.node, "metric": COUNTER_RATES.get(metric, (metric, 1.0))[0], "reason": failure.reason}
+    recorded += [
+        (failure.node, metric, failure.reason)
         for failure in run._events_of(ReadingFailed)
         for metric in failure.metrics
     ]
-    rows += [
-        {"node": node, "metric": COUNTER_RATES[_WRITTEN_BYTES][0], "reason": _OVERCOUNT_REASON}
-        for node in list_nodes_with_overcounted_writes(run)
-    ]
-    rows += [{"node": node, "metric": metric, "reason": why} for (node, metric), why in _explain_missing(run).items()]
-    frame = pd.DataFrame(rows, columns=["node", "metric", "reason"])
-    return frame.drop_duplicates(["node", "metric"], ignore_index=True)
+    recorded += [(node, _WRITTEN_BYTES, _OVERCOUNT_REASON) for node in list_nodes_with_overcounted_writes(run)]
+    reasons: dict[tuple[str, str], str] = {}
+    for node, metric, reason in recorded:
+        reasons.setdefault((node, COUNTER_RATES.get(metric, (metric, 1.0))[0]), reason)
+    for key, reason in _explain_missing(run).items():
+        reasons.setdefault(key, reason)
+    return reasons
 
 
 @dataclass(frozen=True)

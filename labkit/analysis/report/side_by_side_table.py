@@ -18,13 +18,13 @@ from labkit._internal.number_formatting import (
     format_relative_change,
     join_with_and,
 )
-from labkit.analysis import frames
 from labkit.analysis.frames import compared_loads, containers, metric_series, node_roles, request_table, solo_readings
 from labkit.analysis.frames.compared_loads import NO_NODE, ComparedLoad
 from labkit.analysis.frames.load_groups import LoadGroup, RunsByTitle
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.node_time_series import NODE_METRICS
 from labkit.analysis.frames.outside_backend import list_measured_backends
+from labkit.analysis.frames.resource_samples import explain_unmeasured_metrics
 from labkit.analysis.metric_definitions import METRICS, MetricDefinition, TableRow
 from labkit.analysis.report.table_with_notes import TableWithNotes
 from labkit.analysis.statistics import compare
@@ -344,6 +344,6 @@ def _explain_missing_figure(load: ComparedLoad, node: str, metric: TableMetric) 
         return f"“{load.heading}” has no samples of {node}"
     if roles == {"down"}:
         return f"{node} was down"
-    definition, missing = _DEFINITIONS[metric.column], frames.not_measured(load.run)
-    reasons = missing.loc[(missing["node"] == node) & missing["metric"].isin(definition.columns), "reason"]
-    return str(next(iter(reasons), definition.why_absent))
+    definition, missing = _DEFINITIONS[metric.column], explain_unmeasured_metrics(load.run)
+    reasons = (reason for (name, column), reason in missing.items() if name == node and column in definition.columns)
+    return next(reasons, definition.why_absent)
