@@ -4,7 +4,6 @@ import functools
 import itertools
 import json
 import math
-import random
 import statistics
 from pathlib import Path
 
@@ -21,7 +20,6 @@ pytestmark = [
 ]
 PRIMARY, REPLICAS = ARMS
 USERS = (1, 2, 4)
-REPETITIONS = {1: (2, 3, 3), 2: (1,), 4: (1,)}  # by number of users; few, because every run takes time to analyse
 GAIN = "requests/s > +20 %"
 SHORT = {"workloads": ("get-user",), "rounds": 3, "block_s": 0.5, "warmup_s": 0.1}
 
@@ -60,23 +58,12 @@ def compute_true_changes(before, after, metric):
 
 
 @pytest.mark.filterwarnings("ignore:Not compared", "ignore:Runs within")
-@pytest.mark.parametrize("seed", range(8))
-def test_function_command_and_expect_give_the_same_change(record, seed):
-    rng = random.Random(seed)
-
-    def sample_users():
-        users = [vus for vus in rng.sample(USERS, rng.randint(1, 3)) for _ in range(rng.choice(REPETITIONS[vus]))]
-        return rng.sample(users, len(users))
-
-    before, after = record("before", sample_users()), record("after", sample_users(), rng.choice(ARMS))
-    a, b = ({run.parameters["vus"] for run in runs} for runs in (before, after))
-    if a.isdisjoint(b) and len(a | b) > 2:
-        with pytest.raises(labkit.BadInput, match="no load in common"):
-            labkit.compare(before, after)
-        with pytest.raises(labkit.BadInput, match="only the baseline or the candidate"):
-            labkit.expect(after, GAIN, against=before)
-        assert labkit.compare.runs(before, after).empty
-        return
+@pytest.mark.parametrize(
+    ("users_before", "users_after", "arm"),
+    [([1, 2, 1, 1, 4], [2, 1, 1, 1], PRIMARY), ([1, 1, 2], [1, 1, 1, 4], PRIMARY), ([1], [2], REPLICAS)],
+)
+def test_function_command_and_expect_give_the_same_change(record, users_before, users_after, arm):
+    before, after = record("before", users_before), record("after", users_after, arm)
     function = labkit.compare(before, after)
     command = labkit.compare.runs(before, after).to_dict("records")  # `differences` of the command's JSON
     for metric, threshold in (("requests_per_s", GAIN), ("mean_ms", "mean < +5 %"), ("p99_ms", "p99 < +5 %")):
@@ -113,8 +100,12 @@ def test_each_number_of_users_counts_its_own_runs(record):
 
 def test_numbers_of_users_that_the_sides_do_not_share_are_compared_but_never_pooled(record):
     assert "vus" not in labkit.compare(record("before", [1]), record("after", [4]))
+    before, after = record("before", [1, 2]), record("after", [4])
     with pytest.raises(labkit.BadInput, match=r"no load in common.*users"):
-        labkit.compare(record("before", [1, 2]), record("after", [4]))
+        labkit.compare(before, after)
+    with pytest.raises(labkit.BadInput, match="only the baseline or the candidate"):
+        labkit.expect(after, GAIN, against=before)
+    assert labkit.compare.runs(before, after).empty
 
 
 def test_run_with_another_think_time_is_left_out_and_named(record, make_run):

@@ -1,6 +1,5 @@
 """The opening of the main report, on seeded simulated results with each verdict."""
 
-import itertools
 import re
 
 import numpy as np
@@ -54,9 +53,15 @@ def check_length(opening):
 def test_opening_gives_each_rows_verdict_with_its_interval_and_the_limit(make_run):
     stored, rng = make_busy_run(make_run), np.random.default_rng(1)
     # Equal verdicts share a sentence, and different ones get one each.
-    pairs = [*zip(RESULTS, RESULTS, strict=True), *itertools.pairwise([*RESULTS, "higher"])]
-    for verdicts, with_quota in zip(pairs, itertools.cycle(RESULTS)):
-        verdicts = [str(verdict) for verdict in rng.permutation(verdicts)]
+    pairs = [
+        ("inconclusive", "inconclusive"),
+        ("higher", "higher"),
+        ("slightly lower", "about the same"),
+        ("slightly higher", "higher"),
+        ("inconclusive", "lower"),
+        ("slightly lower", "slightly lower"),
+    ]
+    for verdicts, with_quota in zip(pairs, RESULTS, strict=True):
         turns = [simulate_turns(workload, verdict, rng) for workload, verdict in zip(WORKLOADS, verdicts, strict=True)]
         stored.update(interleaved=[*turns, simulate_turns(QUOTA, with_quota, rng, node_cpus=0.25)])
         answer = labkit.open_run(stored.path).answer

@@ -47,12 +47,20 @@ for name in labkit.__all__:
         errors[name] = str(error)
 print(json.dumps(errors))
 """
-EACH_COMMAND = """
+EACH_COMMAND_AND_CALL = """
 import json, sys
+import labkit
 from click.testing import CliRunner
 from labkit.cli import main
 
 results = {}
+calls = {"playground()": lambda: labkit.playground(browser=False)}
+calls["FailoverDrill()"] = lambda: labkit.FailoverDrill(labkit.Failover())
+for name, call in calls.items():
+    try:
+        call()
+    except Exception as error:
+        results[name] = str(error)
 for command in sys.argv[1:]:
     done = CliRunner().invoke(main, command.split())
     if not isinstance(done.exception, SystemExit | None):
@@ -69,13 +77,14 @@ def run_as_on_windows(program: str, folder: Path, *arguments: str) -> subprocess
     return subprocess.run(words, cwd=folder, env=environment, capture_output=True, encoding="utf-8", timeout=200)
 
 
-def test_commands_that_need_posix_name_wsl2_on_windows(tmp_path: Path) -> None:
+def test_commands_and_calls_that_need_posix_name_wsl2_on_windows(tmp_path: Path) -> None:
     refused = ["lab work", "playground", "doctor", "up", "psql", "dataset", "balancer", "service", "failover", "check"]
-    done = run_as_on_windows(EACH_COMMAND, tmp_path, *refused, "lab copies --copy-only")
+    done = run_as_on_windows(EACH_COMMAND_AND_CALL, tmp_path, *refused, "lab copies --copy-only")
     assert done.returncode == 0, done.stderr
     results = json.loads(done.stdout)
     assert results.pop("lab copies --copy-only") is None
-    assert [command for command, error in results.items() if NEEDS_POSIX in error] == refused
+    calls = ["playground()", "FailoverDrill()"]
+    assert [name for name, error in results.items() if NEEDS_POSIX in error] == [*calls, *refused]
     assert any((tmp_path / "copies").rglob("*.ipynb"))
     assert not (tmp_path / "work").exists()
 
@@ -90,12 +99,6 @@ def test_each_public_name_loads_on_windows_or_names_the_container_and_wsl2(setup
     (message,) = set(errors.values())
     assert "`docker compose up lab`" in message
     assert "WSL2" in message
-
-
-@pytest.mark.parametrize("call", ["playground(browser=False)", "FailoverDrill(labkit.Failover())"])
-def test_call_that_starts_servers_names_wsl2_on_windows(call: str, tmp_path: Path) -> None:
-    done = run_as_on_windows(f"import labkit; labkit.{call}", tmp_path)
-    assert NEEDS_POSIX in done.stderr.splitlines()[-1]
 
 
 def test_checkout_with_autocrlf_keeps_the_bytes_of_scripts_settings_and_runs(tmp_path: Path) -> None:

@@ -293,7 +293,7 @@ def render_without_kernel(run: Run, folder: Path) -> report.ExecutedNotebook:
     return report.ExecutedNotebook(document, folder / "executed.ipynb", run)
 
 
-@pytest.mark.parametrize("how", ["failed", "cut off", "running"])
+@pytest.mark.parametrize("how", ["failed", "cut off"])
 def test_report_of_an_unfinished_run_lists_missing_blocks_first_and_exits_with_1(
     how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -301,22 +301,28 @@ def test_report_of_an_unfinished_run_lists_missing_blocks_first_and_exits_with_1
     run = build(tmp_path / "runs", Recipe(rounds=2, workloads=("get-user",), rate=200, status=status))
     run.update(planned={"get-user, primary-only": 9})
     monkeypatch.setattr(report, "execute_notebook", lambda *_: render_without_kernel(run, tmp_path))
-    if how == "running":
-        with run.hold_lock():
-            done = invoke("report", str(run.path))
-    else:
-        done = invoke("report", str(run.path))
-    assert done.exit_code == 1
+    assert invoke("report", str(run.path)).exit_code == 1
     page = run.report_path.read_text(encoding="utf-8")
-    said = {"failed": "the load was interrupted", "cut off": "was killed", "running": "is still in progress"}[how]
+    said = {"failed": "the load was interrupted", "cut off": "was killed"}[how]
     head = page[page.index("<h1") : page.index("<p>text")]
     assert said in head
     assert re.search("7 of 9.*missing", head)
     assert head.index(said) < head.index("Inconclusive")
-    assert head.count("did not finish") == (how != "running")
+    assert head.count("did not finish") == 1
     summary = run.summary()
     assert summary is not None
     assert not summary.valid
+
+
+def test_run_in_progress_is_not_valid_and_not_called_unfinished(tmp_path: Path) -> None:
+    run = build(tmp_path / "runs", Recipe(rounds=1, workloads=("get-user",), rate=200, status="started"))
+    run.update(planned={"get-user, primary-only": 9})
+    with run.hold_lock():
+        done = invoke("report", str(run.path), "--no-report")
+    assert done.exit_code == 1
+    printed = " ".join(done.stdout.split())
+    assert re.search("is still in progress.*8 of 9.*missing", printed)
+    assert "did not finish" not in printed
 
 
 def test_the_report_of_a_damaged_run_exits_with_1_and_leaves_no_verdict(tmp_path: Path) -> None:
