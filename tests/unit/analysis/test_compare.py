@@ -111,7 +111,7 @@ def sides(tmp_path_factory: pytest.TempPathFactory) -> list[list[Run]]:
 def test_run_comparison_keeps_a_slight_change_apart_from_a_rise(make_run: MakeRun) -> None:
     def record(primary: float, replicas: float) -> list[Run]:
         rates = {("get-user", ARMS[0]): primary, ("get-user", ARMS[1]): replicas}
-        return [make_run(**SHORT | {"rates": rates}, rounds=2, seed=seed) for seed in range(3)]
+        return [make_run(**SHORT | {"rates": rates}, rounds=1, seed=seed) for seed in range(3)]
 
     found = run_comparison.summarize_comparison(record(500, 500), record(530, 650))
     assert re.fullmatch(r"B has \d\d % higher throughput in 1 of 2 loads, slightly higher in 1\.", found.says)
@@ -139,11 +139,11 @@ def test_run_comparison_treats_each_run_as_one_sample(sides: list[list[Run]]) ->
         assert sentences.two_runs(a, b, [metric])
 
 
-def test_noise_between_runs_is_reported_as_inconclusive(runs_at: RunsAt) -> None:
+def test_noise_between_runs_is_reported_as_inconclusive(make_run: MakeRun) -> None:
     """Rounds of a run agree with each other within 1 %, runs of equal parameters only within 40 %."""
-    found = run_comparison.summarize_comparison(
-        runs_at((500.0, 325.0, 450.0), 3, 0), runs_at((350.0, 500.0, 400.0), 3, 10)
-    )
+    rates = (500.0, 325.0, 450.0, 350.0, 500.0, 400.0)
+    runs = [make_run(**SHORT | {"rate": rate}, arms=ARMS[:1], seed=seed) for seed, rate in enumerate(rates)]
+    found = run_comparison.summarize_comparison(runs[:3], runs[3:])
     assert (found.says, {row.significant_direction for row in found.rows}) == ("Inconclusive.", {"nothing"})
     assert found.adds.startswith("The change in throughput is")
 
