@@ -40,6 +40,7 @@ def record_a_minute(side, stall_ms=0.0):
     return pd.DataFrame({"time": start + 100 * bool(stall_ms), "latency_ms": latency_ms, "side": side, "ok": True})
 
 
+@pytest.mark.before_release
 @pytest.mark.usefixtures("lab_data")
 def test_two_sided_import_shows_the_percentiles_of_each_log():
     before, after = record_a_minute("before"), record_a_minute("after", stall_ms=1100)
@@ -56,6 +57,7 @@ def test_two_sided_import_shows_the_percentiles_of_each_log():
     assert "1.1 s" in run.answer.short
 
 
+@pytest.mark.before_release
 @pytest.mark.usefixtures("lab_data")
 @pytest.mark.parametrize(
     ("factor", "heading"), [(1.05, "Slightly higher median latency."), (1.2, "Yes: 20 % higher median latency.")]

@@ -221,6 +221,7 @@ def test_read_gap_of_sessions_blocked_on_commit_is_reported(consistency_run: Mak
     assert re.search("too few.*token-any", run.answer.next[-1].answer)
 
 
+@pytest.mark.before_release
 def test_each_anomaly_example_is_rendered_as_a_diagram_and_a_table(consistency_run: MakeRun) -> None:
     run = consistency_run([a_policy(seen=dict.fromkeys(WITNESSES, 1))])
     for anomaly in WITNESSES:

@@ -130,6 +130,7 @@ def test_route_that_stopped_early_is_shown_with_the_rate_of_round_robin_in_its_r
     assert change == "−20"
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("rates", [(1000, 1000, 1200), (1200, 800, 1000), (1000, 800, 800)])
 def test_summary_claims_only_significant_differences_between_balancers(run_of: RunOf, rates: tuple[int, ...]) -> None:
     others = dict(zip((BALANCED, "envoy-leastconn", "libpq"), rates, strict=True))

@@ -201,6 +201,7 @@ def test_unsupported_log_format_is_refused_with_the_cause(log: str, cause: str) 
     assert (done.exit_code, cause in done.output) == (2, True)
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.parametrize("depth", [30, 1500])
 def test_deeply_nested_sql_is_captured_or_skipped_without_crashing(depth: int) -> None:

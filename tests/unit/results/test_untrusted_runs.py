@@ -79,6 +79,7 @@ def test_a_run_with_a_control_character_in_a_name_is_listed_as_unreadable(run: R
         assert "\x1b" not in text
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 def test_site_build_survives_any_exception_from_one_run(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
