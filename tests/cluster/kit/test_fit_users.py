@@ -87,9 +87,10 @@ def serve_pooled_read(node, pool_size):
         yield backend.define_read("get-user", respond)
 
 
-def test_pools_that_exceed_max_connections_only_together_are_refused(stack):
+@pytest.mark.parametrize(("pool_size", "fits"), [(8, True), (18, False)])
+def test_pools_that_exceed_max_connections_only_together_are_refused(stack, pool_size, fits):
     primary = stack.primary()
-    with serve_pooled_read(primary, 18) as first, serve_pooled_read(primary, 18) as second:
+    with serve_pooled_read(primary, pool_size) as first, serve_pooled_read(primary, pool_size) as second:
         user_fitting._check_connection_limit(stack, [first], 100)
-        with pytest.raises(Declined, match="max_connections is 30"):
+        with contextlib.nullcontext() if fits else pytest.raises(Declined, match="max_connections is 30"):
             labkit.fit_users(stack, [first, second], 20, duration_s=0.5)

@@ -138,7 +138,8 @@ def test_synchronous_replication_loses_no_serial_id_before_or_after_a_failover(o
         assert list(writes.run.audits().valid) == [True, True, False], "a failover does not explain a wrong column"
 
 
-def test_errors_with_status_200_void_the_audit_if_there_was_a_primary(pair):
+@pytest.mark.parametrize("has_primary", [False, True])
+def test_errors_with_status_200_void_the_audit_only_if_there_was_a_primary(pair, has_primary):
     pair.synchronous("ANY", 1)
     with serve(pair) as backend:
         backend.error_status = 200  # Its session stays broken after the kill.
@@ -146,13 +147,16 @@ def test_errors_with_status_200_void_the_audit_if_there_was_a_primary(pair):
             backend.wait_for(10)
             backend.node.kill()
             backend.wait_for(10, backend.errors)
+            if has_primary:
+                pair.failover()
+                backend.wait_for(10, backend.errors)
+        if not has_primary:
             pair.failover()
-            backend.wait_for(10, backend.errors)
         audit = labkit.audit(writes.run, on=pair, table=TABLE, column="Uuid")
     (stored,) = writes.run.audits().itertuples()
     assert audit.unknown >= len(backend.errors)
-    assert (audit.passed, stored.valid) == (False, False)
-    assert "status 500" in stored.text
+    assert audit.passed == stored.valid == (not has_primary)
+    assert audit.passed or "status 500" in stored.text
 
 
 def test_writes_without_a_primary_are_unknown_and_hide_no_loss(pair):
