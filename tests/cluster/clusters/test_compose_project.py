@@ -206,14 +206,14 @@ with labkit.compose({project.name!r}).cpu_quota(0.5):
 
 
 def test_standby_names_that_match_no_replica_are_reported_by_the_check_and_the_lab(stack, capsys):
-    primary = stack.primary()
+    primary, blocking = stack.primary(), list(stack.check(blocking_only=True).problem)
     before = {node: node.settings(["synchronous_standby_names", "synchronous_commit"]) for node in stack.nodes}
     primary.configure({"synchronous_standby_names": 'ANY 1 ("no-such-service")', "synchronous_commit": "on"})
     try:
         (problem,) = [problem for problem in stack.check().problem if "no-such-service" in problem]
         assert all(name in problem for name in primary.sql("TABLE pg_stat_replication").application_name)
         assert problem.endswith("sessions that set synchronous_commit to local or off do not wait")
-        assert problem not in list(stack.check(blocking_only=True).problem)
+        assert list(stack.check(blocking_only=True).problem) == blocking
         check_replicas(stack, is_listed=False)
         assert re.search(r"synchronous_standby_names.*application_name", capsys.readouterr().out)
         stack.synchronous("ANY", 1)  # the manual's advice

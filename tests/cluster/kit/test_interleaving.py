@@ -116,13 +116,12 @@ def test_rare_slow_requests_and_think_time_rule_out_turns(tmp_path, monkeypatch,
     assert run.passed, run.problem
 
 
-def test_arms_are_compared_by_rounds_instead_of_time_slices_for_slow_requests(tmp_path, monkeypatch):
-    monkeypatch.setattr(interleaved_time_slices, "_FALLBACK_ROUNDS", 2)
+def test_arms_are_compared_by_rounds_instead_of_time_slices_for_slow_requests(tmp_path):
     run = scripted(tmp_path, "SELECT pg_sleep(0.1);", vus=4)
     assert "too long" in run.record.interleaved[0].skipped
     assert any("too long" in note for note in run.answer.notes)
     row = run.answer.rows[0]
-    assert (row.interleaved, len(row.rounds)) == (False, 3)
+    assert (row.interleaved, len(row.rounds)) == (False, 7)
     assert run.passed, run.problem
 
 

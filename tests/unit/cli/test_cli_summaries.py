@@ -50,6 +50,7 @@ def test_report_prints_a_15_line_summary_and_full_details_on_request(experiment:
     if experiment == "read-scaling":  # throughput, p50 and p99 of every workload may take a whole screen
         assert rows_taken(printed) <= 23
         assert printed.count("  p50, ms  ") == printed.count("  p99, ms  ") == run.table()["workload"].nunique()
+        assert printed.count("  requests/s  ") == sum(row.measure == "requests/s" for row in answer.rows) > 0
     else:
         assert rows_taken(printed) <= 15
     *above, more, named, page = printed.splitlines()
