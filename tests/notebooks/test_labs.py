@@ -1,6 +1,6 @@
 """The conventions of all labs, and labs 3 to 5 through the papermill command. Labs 1 and 2 have their own files.
 
-Lab 3 consists of the kit's programs, which tests/cluster/kit/test_loads_on_each_provider.py runs in Docker.
+Lab 3 consists of the kit's programs, which tests/cluster/kit/test_loads_in_docker.py runs in Docker.
 """
 
 import ast
